@@ -22,6 +22,8 @@ pub enum Bug {
     ReplicaReadsLocally,
     /// A removed member mistakes every restart for a new deployment, and joins again.
     RejoinsAfterRestart,
+    /// A repair never continues after its verification has failed with an error.
+    GivesUpVerification,
 }
 
 impl Bug {
@@ -34,6 +36,7 @@ impl Bug {
             Bug::TunnelsToClone => "tunnels-to-clone",
             Bug::ReplicaReadsLocally => "replica-reads-locally",
             Bug::RejoinsAfterRestart => "rejoins-after-restart",
+            Bug::GivesUpVerification => "gives-up-verification",
         }
     }
 
@@ -46,6 +49,7 @@ impl Bug {
             Bug::TunnelsToClone => 79,
             Bug::ReplicaReadsLocally => 81,
             Bug::RejoinsAfterRestart => 85,
+            Bug::GivesUpVerification => 87,
         }
     }
 }

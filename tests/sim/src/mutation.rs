@@ -209,6 +209,8 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     "tunnels-to-clone",
     "repairs-without-quorum",
     "repair-resets-log",
+    "ignores-lost-files",
+    "gives-up-verification",
     "replica-reads-locally",
     "ignores-replica-history",
     "obeys-expiry-of-earlier-term",

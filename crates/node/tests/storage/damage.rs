@@ -22,6 +22,7 @@ use tonic::Status;
 
 use crate::clusters;
 
+/// For damage that only the scrub finds. The simulation of whole nodes covers the default rate.
 const FAST_SCRUB: &str = "--scrub-bytes-per-second=200000000";
 const DAMAGED: &str = r#"balsa_member_degraded{cause="damage"}"#;
 const LAST_REPAIR: &str = "balsa_last_repair_timestamp_seconds";
@@ -125,8 +126,47 @@ async fn a_bad_sector_in_the_log_is_purged_or_else_skipped_by_an_export() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn writes_survive_the_deletion_of_the_log_files_on_all_members() {
+    for store in ["--log-store=segments", "--log-store=rocksdb"] {
+        let mut cluster = listed(&[store]).await;
+        put(&cluster, 0, "before", Bytes::new()).await;
+        for node in 0..3 {
+            let is_log =
+                |path: &PathBuf| path.extension().is_some_and(|end| end == "seg" || end == "log");
+            for path in files_below(&member(&cluster, node).join("log")).into_iter().filter(is_log)
+            {
+                fs::remove_file(path).expect("delete a file of the log");
+            }
+        }
+
+        put(&cluster, 0, "victim", victim()).await;
+        for node in 0..3 {
+            cluster.wait_for_log(node, &["is written again"]).await;
+        }
+        (0..3).for_each(|node| cluster.kill_node(node));
+        cluster.start_all().await;
+        assert_eq!(until("a get", async || get_victim(&cluster, 0).await).await, victim());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sole_member_is_intact_again_soon_after_a_wrong_read() {
+    let mut cluster = clusters::start(1, &[]).await;
+    store_victim(&cluster).await;
+    flip_victim(&cluster, 0);
+    get_victim(&cluster, 0).await.expect_err("the value is damaged");
+    cluster.wait_for_metric(0, DAMAGED, 1.0).await;
+
+    let mut flipped = victim()[1000..1032].to_vec();
+    flipped[0] ^= 1;
+    flip(&member(&cluster, 0).join("state"), &flipped);
+    cluster.wait_for_metric(0, DAMAGED, 0.0).await;
+    assert_eq!(get_victim(&cluster, 0).await.expect("get"), victim());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn members_survive_a_cleanup_of_logs_and_serve_a_backup_without_their_files() {
-    let mut cluster = joined(&[FAST_ELECTIONS, FAST_SCRUB]).await;
+    let mut cluster = joined(&[FAST_ELECTIONS]).await;
     store_victim(&cluster).await;
     for node in 0..3 {
         let is_log =
@@ -211,7 +251,7 @@ async fn damage_from_before_a_snapshot_does_not_travel_in_it() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_wal_directory_is_replaced_but_not_twice_in_a_day() {
-    let mut cluster = joined(&[FAST_ELECTIONS, FAST_SCRUB]).await;
+    let mut cluster = joined(&[FAST_ELECTIONS]).await;
     cluster.kill_node(2);
     cluster.add_flags(2, "--wal-dir=@/wal");
     cluster.start_node(2).await;
@@ -231,7 +271,7 @@ async fn a_member_with_a_wal_directory_is_replaced_but_not_twice_in_a_day() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replacement_keeps_the_name_under_which_the_program_was_started() {
-    let mut cluster = joined(&[FAST_ELECTIONS, FAST_SCRUB]).await;
+    let mut cluster = joined(&[FAST_ELECTIONS]).await;
     cluster.kill_node(2);
     let link = cluster.directory().join("etcd");
     std::os::unix::fs::symlink(balsa(), &link).expect("link the program");
@@ -280,7 +320,7 @@ async fn two_members_that_cannot_open_their_states_are_repaired_from_the_third()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sole_member_serves_what_it_can_and_exports_the_rest() {
-    let mut cluster = clusters::unstarted(1, &[FAST_SCRUB, "--snapshot-count=100"]);
+    let mut cluster = clusters::unstarted(1, &["--snapshot-count=100"]);
     use_join(&mut cluster, 1);
     cluster.start_all().await;
     let endpoint = cluster.endpoints().swap_remove(0);
@@ -299,6 +339,7 @@ async fn a_sole_member_serves_what_it_can_and_exports_the_rest() {
     flip_victim(&cluster, 0);
     let wanted = &expected["key/100"][50..80];
     overwrite_in(tables_of_latest(&cluster, 0), wanted, &[wanted[0] ^ 1]);
+    get_victim(&cluster, 0).await.expect_err("the value is damaged");
     cluster.wait_for_log(0, &["cannot repair itself"]).await;
     put(&cluster, 0, "later", "x".into()).await;
     expected.extend([("victim".into(), victim()), ("later".into(), "x".into())]);

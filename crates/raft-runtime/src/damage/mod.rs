@@ -1,44 +1,51 @@
 //! Detects and repairs damage to a member's data (docs/adr/0027-repairs.md).
 //!
 //! ```text
-//!   a read, apply, the scrub ─┐             ┌─▶ the file `damaged`, which outlasts a restart
-//!   a snapshot, a fetch ──────┼─▶ monitor ──┼─▶ the health monitor: its diagnosis, and who leads
-//!   the start ────────────────┘             └─▶ repair ─▶ in place, or else the node stops
-//!                                                         for a replacement
+//!   a read, apply, a snapshot ─┐             ┌─▶ the file `damaged`, which outlasts a restart
+//!   the scrub, the file check ─┼─▶ monitor ──┼─▶ the health monitor: its diagnosis, and who leads
+//!   the start, the log worker ─┘             └─▶ repair ─▶ in place, or else the node stops
+//!                                                          for a replacement
 //! ```
 //!
 //! The [`DamageMonitor`] keeps at most one *finding* (a report of damage) for each [`Part`] of the
-//! data. A finding is cleared when a snapshot has replaced that part, or when a complete pass of
-//! the [`scrub`], the background check of all data, no longer finds damage there.
+//! data. It passes each report to a pure state [`machine`], which decides what the [`scrub`] and
+//! the [`repair`] task do next, and when a finding ends.
 
+mod file_check;
+mod machine;
 mod repair;
 mod replacement;
 mod scrub;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
+use std::mem::discriminant;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
-use balsa_panics::lock;
+use balsa_raft_driver::queues::Notice;
 use balsa_raft_storage::StorageError;
+use tokio::time::Instant;
 
 use crate::directory::{DataDir, LOG};
 use crate::environment::{Environment, watch};
 use crate::settings::Settings;
+use machine::{Command, DamageState, Event, Phase, Repair, Situation};
 
+pub(crate) use file_check::FileLister;
 pub(crate) use repair::Repairer;
 pub use replacement::ReplacementOutcome;
 pub(crate) use replacement::{
     Replacement, delete_replaced_member, has_replaced_member, peers_of_replaced_member,
 };
-pub(crate) use scrub::{FileLister, Scrub};
+pub(crate) use scrub::Scrub;
 
 /// The name of the file that marks a member as damaged. It holds when the damage was first found,
 /// and a description.
 pub(crate) const DAMAGED: &str = "damaged";
-/// The name of the file that holds the time at which the last repair finished.
+/// The name of the file that holds the time of the last repair that has burdened other members: a
+/// copy of the leader's state, or a replacement.
 const REPAIRED: &str = "repaired";
+/// The name of the file that holds the time of the last other repair. Only a metric depends on it.
+const REPAIRED_LOCALLY: &str = "repaired-locally";
 
 /// If new damage is found within this time after a repair, the disk is probably failing, and
 /// another repair would not help.
@@ -59,59 +66,14 @@ pub(crate) enum Part {
     LogEntries,
     /// The files that identify the member and its cluster. The node reads them only at startup.
     Identity,
-    /// The log's files are damaged as a whole, so new writes to the log may not survive a restart.
+    /// A restart would not find the log's files, and the log worker cannot restore them.
     LogFiles,
-}
-
-/// The damage that a member knows of.
-#[derive(Clone, Debug, Default)]
-struct Findings {
-    /// What is wrong with each damaged part.
-    parts: BTreeMap<Part, String>,
-    /// The parts in which damage was reported since the current scrub pass began. When the pass is
-    /// complete, the findings for all other parts are dropped.
-    confirmed: BTreeSet<Part>,
-    /// When the damage was first found, as time since the Unix epoch.
-    found_at: Duration,
-    /// Whether the damage has stopped the state machine from applying entries.
-    has_state_failed: bool,
-    /// Whether the repair has paused the state machine and is requesting a snapshot from the
-    /// leader.
-    is_copying_state: bool,
-    /// Whether the state was repaired from a snapshot, but the repair is not recorded on disk yet.
-    is_state_repaired: bool,
-    /// Incremented whenever the scrub is restarted. Results from a pass with an older generation
-    /// are ignored.
-    scrub_generation: u64,
-    scrub: ScrubStatus,
-}
-
-/// The progress of the full scrub that a repair runs to make sure that all damage has been found.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum ScrubStatus {
-    #[default]
-    Needed,
-    /// The scrub runs at full speed.
-    Urgent,
-    /// The full-speed pass has failed with an error. The next pass runs at the usual rate.
-    Failed,
-    Complete,
-}
-
-/// An event in the transfer of a snapshot from the leader to this member.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TransferEvent {
-    /// Another chunk of the snapshot has arrived.
-    Progress,
-    /// The snapshot was rejected, because it does not fit on the disk.
-    Refused,
 }
 
 /// Collects the reports of damage to this member's data.
 pub(crate) struct DamageMonitor {
-    findings: watch::Sender<Findings>,
-    /// The latest event of a snapshot transfer. The repair task consumes it.
-    transfer_event: Mutex<Option<TransferEvent>>,
+    /// Its receivers are woken when another kind of phase begins.
+    state: watch::Sender<DamageState>,
     /// When the last repair was finished, in seconds since the Unix epoch; 0 if there was none.
     repaired_at_s: AtomicU64,
     data_dir: DataDir,
@@ -125,40 +87,45 @@ impl DamageMonitor {
     /// Creates the monitor, and loads any damage that was recorded before the restart. This blocks.
     pub(crate) fn open(settings: &Settings) -> Result<DamageMonitor, StorageError> {
         let data_dir = settings.data_dir.clone();
-        let mut findings = Findings::default();
-        // The existence of the file marks the member as damaged, even if its contents are corrupt.
-        if data_dir.has(DAMAGED)? {
-            let found = unless_damaged(data_dir.read_metadata(DAMAGED))?;
-            // If the recorded time is unreadable, use the current time. A default of zero would
-            // make the damage look as if it had returned right after the last repair.
-            let now = unix_time(&settings.runtime.environment).as_secs();
-            let (seconds, what) = found.unwrap_or((now, format!("the file {DAMAGED} is corrupt")));
-            findings.found_at = Duration::from_secs(seconds);
-            findings.parts.insert(Part::Unknown, what);
-        }
-
-        Ok(DamageMonitor {
-            findings: watch::Sender::new(findings),
-            transfer_event: Mutex::new(None),
-            repaired_at_s: AtomicU64::new(last_repair(&data_dir)?.unwrap_or_default().as_secs()),
+        let repaired_at_s = last_repair(&data_dir)?.unwrap_or_default().as_secs();
+        let locally_at_s = unless_damaged(data_dir.read_metadata(REPAIRED_LOCALLY))?;
+        let monitor = DamageMonitor {
+            state: watch::Sender::new(DamageState::new(settings.raft.election_timeout)),
+            repaired_at_s: AtomicU64::new(repaired_at_s.max(locally_at_s.unwrap_or(0))),
             has_replaced_member: has_replaced_member(&data_dir),
             environment: settings.runtime.environment.clone(),
             data_dir,
-        })
+        };
+
+        // The existence of the file marks the member as damaged, even if its contents are corrupt.
+        if monitor.data_dir.has(DAMAGED)? {
+            let found = unless_damaged(monitor.data_dir.read_metadata(DAMAGED))?;
+            // If the recorded time is unreadable, use the current time. A default of zero would
+            // make the damage look as if it had returned right after the last repair.
+            let now = unix_time(&monitor.environment).as_secs();
+            let (seconds, what) = found.unwrap_or((now, format!("the file {DAMAGED} is corrupt")));
+            monitor.handle(Event::Found(Part::Unknown, &what, Duration::from_secs(seconds)));
+        }
+        Ok(monitor)
     }
 
     pub(crate) fn is_damaged(&self) -> bool {
-        !self.findings.borrow().parts.is_empty()
+        self.state.borrow().findings().next().is_some()
     }
 
     /// Whether this part is known to be damaged.
     pub(crate) fn has(&self, part: Part) -> bool {
-        self.findings.borrow().parts.contains_key(&part)
+        self.state.borrow().has(part)
     }
 
     /// The description of the most serious finding.
     pub(crate) fn worst(&self) -> Option<String> {
-        self.findings.borrow().worst().cloned()
+        self.state.borrow().findings().next_back().map(str::to_owned)
+    }
+
+    /// When the current damage was first found, as time since the Unix epoch.
+    pub(crate) fn found_at(&self) -> Duration {
+        self.state.borrow().found_at()
     }
 
     /// Whether the state is damaged, or may be.
@@ -169,8 +136,9 @@ impl DamageMonitor {
     /// Whether the member's state is too damaged to serve clients; see
     /// [`Condition::OutOfService`](crate::Condition::OutOfService).
     pub(crate) fn is_out_of_service(&self, has_other_leader: bool) -> bool {
-        let findings = self.findings.borrow();
-        findings.is_copying_state || (findings.has_state_failed && has_other_leader)
+        let state = self.state.borrow();
+        matches!(state.phase(), Phase::Copying { .. })
+            || (state.has_state_failed() && has_other_leader)
     }
 
     pub(crate) fn repaired_at_s(&self) -> u64 {
@@ -179,104 +147,94 @@ impl DamageMonitor {
 
     /// Records a finding. This does not block.
     pub(crate) fn report(&self, part: Part, what: &str) {
-        let now = unix_time(&self.environment);
-        self.findings.send_modify(|findings| findings.add(part, what, now));
+        self.handle(Event::Found(part, what, unix_time(&self.environment)));
     }
 
     /// Records that the state is too damaged to apply entries.
     pub(crate) fn report_failed_state(&self, what: &str) {
-        let now = unix_time(&self.environment);
-        self.findings.send_modify(|findings| {
-            findings.add(Part::State, what, now);
-            findings.has_state_failed = true;
-        });
+        self.handle(Event::StateFailed(what, unix_time(&self.environment)));
     }
 
-    /// Records the progress or the rejection of a snapshot transfer from the leader.
-    pub(crate) fn on_transfer_event(&self, event: TransferEvent) {
-        *lock(&self.transfer_event) = Some(event);
-    }
-
-    /// Clears the findings for the snapshot and the state. Call this when a verified snapshot has
+    /// Ends the findings for the snapshot and the state. Call this when a verified snapshot has
     /// been installed, which replaces both.
     pub(crate) fn on_snapshot_installed(&self) {
-        self.findings.send_modify(|findings| {
-            let before = findings.parts.len();
-            findings.parts.retain(|part, _| *part > Part::State);
-            findings.has_state_failed = false;
-            if findings.parts.len() < before {
-                findings.is_state_repaired = true;
-                findings.restart_scrub(ScrubStatus::Needed);
+        self.handle(Event::SnapshotInstalled);
+    }
+
+    /// Takes from a worker's notice whatever concerns damage.
+    pub(crate) fn notice(&self, notice: &Notice) {
+        match notice {
+            Notice::StateFailed(error) => self.report_failed_state(&error.without_advice()),
+            Notice::SnapshotFailed(error @ StorageError::Corrupt { .. }) => {
+                self.report(Part::State, &error.without_advice());
             }
-        });
+            Notice::SnapshotDamaged(error) => self.report(Part::Snapshot, &error.without_advice()),
+            Notice::LogDamaged(error) => self.report(Part::LogEntries, &error.without_advice()),
+            Notice::LogSuspended(error) => {
+                self.handle(Event::LogSuspended);
+                if let Some(what) = error.damage() {
+                    self.report(Part::LogFiles, &what);
+                }
+            }
+            Notice::LogResumed { restored } => {
+                if restored.is_some() {
+                    self.handle(Event::LogRestored);
+                }
+                self.handle(Event::LogResumed);
+            }
+            Notice::SnapshotOffered { fits: false } => self.handle(Event::TransferRefused),
+            Notice::SnapshotChunkStored => self.handle(Event::TransferProgressed),
+            Notice::SnapshotInstalled(_) => self.on_snapshot_installed(),
+            _ => {}
+        }
     }
 
     /// Durably records the findings, if there are any. This blocks.
     pub(crate) fn save(&self) -> Result<(), StorageError> {
-        let findings = self.findings.borrow().clone();
-        let Some(what) = findings.worst() else { return Ok(()) };
+        let Some(what) = self.worst() else { return Ok(()) };
         // If the directory has been moved away, writing the file would recreate the directory with
         // nothing else in it. Skip the write in that case.
         if self.data_dir.has(DAMAGED)? || !self.data_dir.has(LOG)? {
             return Ok(());
         }
-        self.data_dir.write_metadata(DAMAGED, &(findings.found_at.as_secs(), what))
+        self.data_dir.write_metadata(DAMAGED, &(self.found_at().as_secs(), what))
     }
 
-    /// Durably records that the member is intact again. If `is_repaired` is set, this also saves
-    /// the current time as the time of the last repair. This blocks.
-    fn save_recovery(&self, is_repaired: bool) -> Result<(), StorageError> {
+    /// Durably records that the member is intact again, and when it was repaired. This blocks.
+    fn save_recovery(&self, repair: Option<Repair>) -> Result<(), StorageError> {
         // Remove the damage marker before recording the repair. In the opposite order, a crash in
         // between would make the old damage look as if it had returned after the repair.
         self.data_dir.remove_metadata(DAMAGED)?;
-        if is_repaired {
-            let now = unix_time(&self.environment);
-            self.repaired_at_s.store(now.as_secs(), Ordering::Relaxed);
-            record_repair(&self.data_dir, now)?;
-        }
-        Ok(())
-    }
-}
-
-impl Findings {
-    fn add(&mut self, part: Part, what: &str, now: Duration) {
-        if self.parts.is_empty() {
-            self.found_at = now;
-            self.scrub = ScrubStatus::Needed;
-        }
-        if !self.parts.contains_key(&part) && self.scrub == ScrubStatus::Complete {
-            self.scrub = ScrubStatus::Needed;
-        }
-        self.confirmed.insert(part);
-        self.parts.entry(part).or_insert_with(|| what.to_owned());
-    }
-
-    /// The description of the most serious finding.
-    fn worst(&self) -> Option<&String> {
-        self.parts.values().next_back()
-    }
-
-    fn restart_scrub(&mut self, status: ScrubStatus) {
-        self.scrub_generation += 1;
-        self.scrub = status;
-    }
-
-    fn on_scrub_failed(&mut self) {
-        if self.scrub == ScrubStatus::Urgent {
-            self.scrub = ScrubStatus::Failed;
+        let Some(repair) = repair else { return Ok(()) };
+        let now = unix_time(&self.environment);
+        self.repaired_at_s.store(now.as_secs(), Ordering::Relaxed);
+        match repair {
+            Repair::Copied => record_repair(&self.data_dir, now),
+            Repair::Local => self.data_dir.write_metadata(REPAIRED_LOCALLY, &now.as_secs()),
         }
     }
 
-    /// Forgets any damage that the completed scrub did not find again. Damage can disappear by
-    /// itself, for example when a compaction replaces the damaged file.
-    fn on_scrub_complete(&mut self) {
-        if self.has_state_failed {
-            self.confirmed.insert(Part::State);
-        }
-        self.parts.retain(|part, _| self.confirmed.contains(part));
-        if self.scrub != ScrubStatus::Needed {
-            self.scrub = ScrubStatus::Complete;
-        }
+    fn handle(&self, event: Event<'_>) {
+        self.update(|state, now| state.handle(event, now));
+    }
+
+    /// Returns the command of this tick, and the phase that it has begun.
+    fn tick(&self, situation: &Situation) -> (Option<Command>, Option<Phase>) {
+        let mut command = None;
+        let entered = self.update(|state, now| command = state.tick(situation, now));
+        (command, entered)
+    }
+
+    /// Changes the state, and returns its phase if that is of another kind than before.
+    fn update(&self, change: impl FnOnce(&mut DamageState, Instant)) -> Option<Phase> {
+        let mut entered = None;
+        self.state.send_if_modified(|state| {
+            let before = discriminant(&state.phase());
+            change(state, self.environment.now());
+            entered = (discriminant(&state.phase()) != before).then_some(state.phase());
+            entered.is_some()
+        });
+        entered
     }
 }
 
@@ -284,7 +242,7 @@ fn record_repair(data_dir: &DataDir, now: Duration) -> Result<(), StorageError> 
     data_dir.write_metadata(REPAIRED, &now.as_secs())
 }
 
-/// Reads when the last repair finished, as time since the Unix epoch. This blocks.
+/// Reads when the last repair that has burdened other members finished, as time since the Unix epoch. This blocks.
 fn last_repair(data_dir: &DataDir) -> Result<Option<Duration>, StorageError> {
     Ok(unless_damaged(data_dir.read_metadata(REPAIRED))?.map(Duration::from_secs))
 }

@@ -96,7 +96,7 @@ impl Settings {
             if !monitor.is_damaged() {
                 return Ok(ReplacementOutcome::Declined);
             }
-            let found_at = monitor.findings.borrow().found_at;
+            let found_at = monitor.found_at();
 
             let runtime = NodeRuntime::new(&self.runtime.environment)?;
             runtime.blocking(move || monitor.save()).await?;
@@ -268,6 +268,7 @@ impl Replacement {
         let replacement = self.clone();
         let remains = match runtime.spawn_blocking(move || replacement.check(found_at)).await {
             Ok(Ok(remains)) => remains,
+            Ok(Err(passing @ Obstacle::Unreadable)) => return self.log(Response::NotNow, passing),
             Ok(Err(obstacle)) => return self.log(Response::Never, obstacle),
             Err(_cancelled) => return Response::NotNow,
         };

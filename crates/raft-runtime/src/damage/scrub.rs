@@ -3,7 +3,7 @@
 //! intact.
 //!
 //! ```text
-//!   rest ──▶ the log's files ──▶ metadata ──▶ each checksummed file ──▶ the whole log ──▶ rest
+//!   rest ──▶ metadata ──▶ each checksummed file ──▶ the whole log ──▶ rest
 //! ```
 //!
 //! One pass may take longer than the process runs, so the scrub periodically saves which file it
@@ -14,8 +14,9 @@
 //! when it moves into a new snapshot, so the saved position stays valid. And new files land
 //! anywhere in that order instead of always at the end, so the pass eventually finishes.
 //!
-//! A repair cannot wait for a slow pass, so it requests an urgent one. An urgent pass has no
-//! pauses, and runs even if the scrub is turned off.
+//! A repair cannot wait for a slow pass, so it requests a *verification*. That is a separate pass,
+//! which has no pauses, begins with the files that the findings name, and runs even if the scrub is
+//! turned off. Only a verification can end a finding.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -26,14 +27,13 @@ use balsa_panics::lock;
 use balsa_raft_core::Index;
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_storage::files::ChecksummedFile;
-use balsa_raft_storage::{DirectoryId, LogReader, LogVerifier, SnapshotStore, StorageError};
+use balsa_raft_storage::{LogReader, LogVerifier, SnapshotStore, StorageError};
 use serde::{Deserialize, Serialize};
 
-use super::{DamageMonitor, Findings, Part, ScrubStatus, unix_time, unless_damaged};
-use crate::directory::LOG;
+use super::file_check::{self, FileLister, MemberFiles};
+use super::machine::Event;
+use super::{DamageMonitor, Part, unless_damaged};
 use crate::environment::Executor;
-use crate::identity::ClusterRecord;
-use crate::offline::missing_snapshot;
 use crate::replica::NodeObserver;
 use crate::settings::Settings;
 use crate::workers::{Observer, WorkerHandle};
@@ -50,9 +50,6 @@ const SAVE_INTERVAL_BYTES: u64 = 64 << 20;
 /// The name of the file in which the scrub saves its [`Position`].
 const POSITION: &str = "scrub";
 
-/// A callback that verifies a store's metadata, and lists the store's files.
-pub(crate) type FileLister = Box<dyn Fn() -> Result<Vec<ChecksummedFile>, StorageError> + Send>;
-
 type Verifier =
     Box<dyn FnMut(&ChecksummedFile, Range<u64>, u32) -> Result<Option<u32>, StorageError> + Send>;
 
@@ -60,22 +57,31 @@ type Verifier =
 pub(crate) struct Scrub {
     monitor: Arc<DamageMonitor>,
     bytes_per_second: u64,
-    log: Arc<dyn LogReader>,
-    listers: [(Part, FileLister); 3],
+    pub(super) files: MemberFiles,
     verify: Verifier,
-    /// What is left of the current pass.
-    tasks: VecDeque<Task>,
-    /// Whether the current pass has covered all data so far. This is false if the pass was resumed
-    /// from a saved position, or if a read has failed for a reason other than damage.
-    is_complete: bool,
-    /// The value of [`Findings::scrub_generation`] when the current pass began. If that counter has
-    /// changed since, the results of this pass are ignored.
-    generation: u64,
+    /// The pass at the configured rate; `None` between two passes.
+    background: Option<Pass>,
+    verification: Option<Pass>,
     unsaved_bytes: u64,
 }
 
+/// One pass over all data.
+struct Pass {
+    kind: PassKind,
+    /// What is left to do.
+    tasks: VecDeque<Task>,
+    /// Whether a read has failed for a reason other than damage.
+    has_failed: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PassKind {
+    Background,
+    /// The verification with this number.
+    Verification(u64),
+}
+
 enum Task {
-    LogFiles,
     Metadata,
     File(Part, ChecksummedFile, Position),
     ForgetPosition,
@@ -104,157 +110,149 @@ impl Scrub {
         state: FileLister,
         log_base: Index,
     ) -> Scrub {
-        let data_dir = settings.data_dir.clone();
-        let log_store = settings.storage.log_store.clone();
-        let verify_identity = move || {
-            ClusterRecord::verify(&data_dir)?;
-            if data_dir.has(LOG)? {
-                let log = data_dir.part(LOG)?;
-                DirectoryId::verify(&*log)?;
-                data_dir.log_factory(&*log, log_store.clone())?;
-            }
-            Ok(Vec::new())
-        };
-        let list_snapshot = move || {
-            let files = snapshots.checksummed_files()?;
-            if snapshots.newest().unwrap_or_default().position.index < log_base {
-                return Err(missing_snapshot(log_base));
-            }
-            Ok(files)
-        };
-
-        let generation = monitor.findings.borrow().scrub_generation;
         Scrub {
             monitor,
             bytes_per_second: settings.storage.scrub_bytes_per_second,
-            log,
-            // The state is listed before the snapshot, so damage to a file that both share is
-            // attributed to the state.
-            listers: [
-                (Part::Identity, Box::new(verify_identity)),
-                (Part::State, state),
-                (Part::Snapshot, Box::new(list_snapshot)),
-            ],
+            files: MemberFiles::new(settings, log, snapshots, state, log_base),
             verify: Box::new(ChecksummedFile::verify),
-            tasks: VecDeque::new(),
-            is_complete: false,
-            generation,
+            background: None,
+            verification: None,
             unsaved_bytes: 0,
         }
     }
 
-    /// Runs the scrub until `scrub` is set to `None`, which the node's observer does when the node
-    /// ends.
+    /// Runs the scrub and the [file check](file_check) until `scrub` is set to `None`, which the
+    /// node's observer does when the node ends.
     pub(crate) async fn run<R: Send + 'static>(
         scrub: Arc<Mutex<Option<Scrub>>>,
         workers: WorkerHandle<R>,
         runtime: Executor,
         observer: Arc<NodeObserver>,
     ) {
-        let mut findings = observer.damage.findings.subscribe();
-        let mut pause = lock(&scrub).as_ref().map(|scrub| scrub.time_for(SAVE_INTERVAL_BYTES));
-        while let Some(time) = pause {
-            tokio::select! {
-                biased;
-                _ = findings.wait_for(|found| found.scrub == ScrubStatus::Urgent) => {}
-                () = async { runtime.sleep(time).await }, if time < Duration::MAX => {}
-            }
-            let status = workers.status();
-            let entries = status.base.index.next()..status.durable.next();
-            let observer = Arc::clone(&observer);
-            let scrub = Arc::clone(&scrub);
-            let step = move || Some(lock(&scrub).as_mut()?.step(entries, &*observer));
-            pause = runtime.spawn_blocking(step).await.ok().flatten();
+        tokio::select! {
+            biased;
+            () = file_check::run(&scrub, &workers, &runtime, &observer) => {}
+            _ = Scrub::run_passes(&scrub, &workers, &runtime, &observer) => {}
         }
     }
 
-    /// Performs one step of the scrub, and returns how long to pause before the next. `entries` is
-    /// the range that the log currently holds.
-    fn step(&mut self, entries: Range<Index>, observer: &dyn Observer) -> Duration {
-        let generation = self.monitor.findings.borrow().scrub_generation;
-        let is_outdated = std::mem::replace(&mut self.generation, generation) != generation;
-        let Some(task) = self.tasks.pop_front().filter(|_| !is_outdated) else {
-            self.update(|findings| findings.confirmed.clear());
-            self.is_complete = true;
-            let log = self.log.verify_contents().map_or(Task::Entries(entries), Task::Log);
-            self.tasks = [Task::LogFiles, Task::Metadata, log].into();
-            if is_outdated {
-                self.tasks.push_front(Task::ForgetPosition);
-            }
-            return Duration::ZERO;
-        };
+    async fn run_passes<R: Send + 'static>(
+        scrub: &Arc<Mutex<Option<Scrub>>>,
+        workers: &WorkerHandle<R>,
+        runtime: &Executor,
+        observer: &Arc<NodeObserver>,
+    ) -> Option<()> {
+        let now = || runtime.environment().now();
+        let mut state = observer.damage.state.subscribe();
+        let first_pause = lock(scrub).as_ref()?.time_for(SAVE_INTERVAL_BYTES);
+        let mut due = now().checked_add(first_pause);
+        loop {
+            let pause = due.map(|due| due.saturating_duration_since(now()));
+            let kind = tokio::select! {
+                biased;
+                Ok(state) = state.wait_for(|state| state.verification().is_some()) => {
+                    PassKind::Verification(state.verification()?)
+                }
+                () = runtime.sleep(pause.unwrap_or_default()), if pause.is_some() => {
+                    PassKind::Background
+                }
+            };
 
-        let (part, read_bytes) = match task {
-            Task::LogFiles => (Part::LogFiles, self.log.verify_files().map(|()| 0)),
-            Task::Metadata => (Part::Unknown, self.plan_files(observer).map(|()| 0)),
-            Task::File(part, file, position) => (part, self.read_file(part, file, position)),
+            let status = workers.status();
+            let entries = status.base.index.next()..status.durable.next();
+            let observer = Arc::clone(observer);
+            let scrub = Arc::clone(scrub);
+            let step = move || Some(lock(&scrub).as_mut()?.step(kind, entries, &*observer));
+            let pause = runtime.spawn_blocking(step).await.ok()??;
+            if kind == PassKind::Background {
+                due = now().checked_add(pause);
+            }
+        }
+    }
+
+    /// Performs one step of a pass, and returns how long the configured rate demands to pause.
+    /// `entries` is the range that the log currently holds.
+    fn step(&mut self, kind: PassKind, entries: Range<Index>, observer: &dyn Observer) -> Duration {
+        let begun = self.pass_of(kind).take().filter(|pass| pass.kind == kind);
+        let mut pass = begun.unwrap_or_else(|| {
+            let log = self.files.log.verify_contents();
+            let log = log.map_or(Task::Entries(entries.clone()), Task::Log);
+            Pass { kind, tasks: [Task::Metadata, log].into(), has_failed: false }
+        });
+
+        let (part, read_bytes) = match pass.tasks.pop_front().expect("an empty pass is dropped") {
+            Task::Metadata => (Part::Unknown, self.plan_files(&mut pass, observer).map(|()| 0)),
+            Task::File(part, file, from) => (part, self.read_file(&mut pass, part, file, from)),
             Task::ForgetPosition => (Part::Unknown, self.forget_position().map(|()| 0)),
-            Task::Log(verifier) => (Part::LogEntries, self.verify_log(verifier)),
+            Task::Log(verifier) => (Part::LogEntries, pass.verify_log(verifier)),
             Task::Entries(left) => {
-                (Part::LogEntries, self.read_entries(left.start.max(entries.start)..left.end))
+                let left = left.start.max(entries.start)..left.end;
+                (Part::LogEntries, pass.read_entries(&*self.files.log, left))
             }
         };
         let read_bytes = read_bytes.unwrap_or_else(|error| {
-            self.on_error(part, error, observer);
+            self.on_error(&mut pass, part, error, observer);
             0
         });
-        if !self.tasks.is_empty() {
+        if !pass.tasks.is_empty() {
+            *self.pass_of(kind) = Some(pass);
             return self.time_for(read_bytes.max(STEP_BYTES));
         }
 
-        if self.is_complete {
-            self.update(Findings::on_scrub_complete);
-        } else {
-            self.update(Findings::on_scrub_failed);
+        match kind {
+            PassKind::Verification(number) if pass.has_failed => {
+                self.monitor.handle(Event::VerificationFailed(number));
+            }
+            PassKind::Verification(number) => self.monitor.handle(Event::Verified(number)),
+            PassKind::Background => {}
         }
         tracing::info!(is_damaged = self.monitor.is_damaged(), "scrub finished");
         self.time_for(SAVE_INTERVAL_BYTES)
     }
 
-    fn on_error(&mut self, part: Part, error: StorageError, observer: &dyn Observer) {
+    fn pass_of(&mut self, kind: PassKind) -> &mut Option<Pass> {
+        match kind {
+            PassKind::Background => &mut self.background,
+            PassKind::Verification(_) => &mut self.verification,
+        }
+    }
+
+    fn on_error(&self, pass: &mut Pass, part: Part, error: StorageError, observer: &dyn Observer) {
         if let Some(what) = error.damage() {
-            let now = unix_time(&self.monitor.environment);
-            self.update(|findings| findings.add(part, &what, now));
+            self.monitor.report(part, &what);
         } else {
-            self.is_complete = false;
+            pass.has_failed = true;
             observer.notice(&Notice::Failed { what: "scrub the data", error });
         }
     }
 
-    /// Applies `change` to the recorded damage, unless the scrub was restarted during this pass. In
-    /// that case the pass is outdated: it may have read files that a repair has since replaced.
-    fn update(&self, change: impl FnOnce(&mut Findings)) {
-        self.monitor.findings.send_modify(|findings| {
-            if findings.scrub_generation == self.generation {
-                change(findings);
-            }
-        });
-    }
-
     /// Lists the files to verify, and queues those that this pass has not read yet.
-    fn plan_files(&mut self, observer: &dyn Observer) -> Result<(), StorageError> {
-        // Retry a failed listing once: the store may have replaced its metadata during the read.
-        let lists = self.listers.each_ref().map(|(part, list)| (*part, list().or_else(|_| list())));
+    fn plan_files(&self, pass: &mut Pass, observer: &dyn Observer) -> Result<(), StorageError> {
         let mut files = Vec::new();
-        for (part, list) in lists {
+        for (part, list) in self.files.list() {
             match list {
                 Ok(list) => files.extend(list.into_iter().map(|file| (part, file))),
-                Err(error) => self.on_error(part, error, observer),
+                Err(error) => self.on_error(pass, part, error, observer),
             }
         }
         files.sort_by_key(|(_, file)| (file.checksum, file.length));
         files.dedup_by(|(_, file), (_, earlier)| file.is_same_file(earlier));
 
-        let saved = unless_damaged(self.monitor.data_dir.read_metadata(POSITION))?;
-        let saved: Position = saved.unwrap_or_default();
-        self.is_complete &= saved == Position::default();
+        let saved = if pass.kind == PassKind::Background {
+            let saved = unless_damaged(self.monitor.data_dir.read_metadata(POSITION))?;
+            pass.tasks.push_front(Task::ForgetPosition);
+            saved.unwrap_or_default()
+        } else {
+            let state = self.monitor.state.borrow();
+            files.sort_by_key(|(_, file)| !state.findings().any(|what| what.contains(&file.name)));
+            Position::default()
+        };
 
-        self.tasks.push_front(Task::ForgetPosition);
         for (part, file) in files.into_iter().rev() {
             let start = Position { file: (file.checksum, file.length), ..Position::default() };
             if start.file >= saved.file {
                 let position = if start.file == saved.file { saved } else { start };
-                self.tasks.push_front(Task::File(part, file, position));
+                pass.tasks.push_front(Task::File(part, file, position));
             }
         }
         Ok(())
@@ -262,6 +260,7 @@ impl Scrub {
 
     fn read_file(
         &mut self,
+        pass: &mut Pass,
         part: Part,
         file: ChecksummedFile,
         from: Position,
@@ -272,13 +271,15 @@ impl Scrub {
         };
         let position = Position { offset, checksum, ..from };
         if offset < file.length {
-            self.tasks.push_front(Task::File(part, file, position));
+            pass.tasks.push_front(Task::File(part, file, position));
         }
 
-        self.unsaved_bytes += STEP_BYTES;
-        if self.unsaved_bytes >= SAVE_INTERVAL_BYTES {
-            self.unsaved_bytes = 0;
-            self.monitor.data_dir.write_metadata(POSITION, &position)?;
+        if pass.kind == PassKind::Background {
+            self.unsaved_bytes += STEP_BYTES;
+            if self.unsaved_bytes >= SAVE_INTERVAL_BYTES {
+                self.unsaved_bytes = 0;
+                self.monitor.data_dir.write_metadata(POSITION, &position)?;
+            }
         }
         Ok(offset - from.offset)
     }
@@ -288,17 +289,30 @@ impl Scrub {
         self.monitor.data_dir.remove_metadata(POSITION)
     }
 
+    /// How long reading `bytes` takes at the configured rate; [`Duration::MAX`] if the scrub is
+    /// off.
+    fn time_for(&self, bytes: u64) -> Duration {
+        Duration::try_from_secs_f64(bytes as f64 / self.bytes_per_second as f64)
+            .unwrap_or(Duration::MAX)
+    }
+}
+
+impl Pass {
     fn verify_log(&mut self, mut verifier: LogVerifier) -> Result<u64, StorageError> {
         let Some(read_bytes) = verifier.next().transpose()? else { return Ok(0) };
         self.tasks.push_front(Task::Log(verifier));
         Ok(read_bytes)
     }
 
-    fn read_entries(&mut self, left: Range<Index>) -> Result<u64, StorageError> {
+    fn read_entries(
+        &mut self,
+        log: &dyn LogReader,
+        left: Range<Index>,
+    ) -> Result<u64, StorageError> {
         if left.is_empty() {
             return Ok(0);
         }
-        let entries = match self.log.read(left.start, left.end.prev(), STEP_BYTES) {
+        let entries = match log.read(left.start, left.end.prev(), STEP_BYTES) {
             // The entries were purged or truncated after the pass began.
             Err(StorageError::Missing { .. }) => Vec::new(),
             entries => entries?,
@@ -307,13 +321,6 @@ impl Scrub {
             self.tasks.push_front(Task::Entries(last.index.next()..left.end));
         }
         Ok(entries.iter().map(|entry| entry.size()).sum())
-    }
-
-    /// How long reading `bytes` takes at the configured rate; [`Duration::MAX`] if the scrub is
-    /// off.
-    fn time_for(&self, bytes: u64) -> Duration {
-        Duration::try_from_secs_f64(bytes as f64 / self.bytes_per_second as f64)
-            .unwrap_or(Duration::MAX)
     }
 }
 
@@ -326,6 +333,7 @@ mod tests {
 
     use super::*;
     use crate::directory::DataDir;
+    use crate::identity::ClusterRecord;
     use crate::space::DiskReserve;
     use crate::workers::NoopObserver;
 
@@ -374,7 +382,8 @@ mod tests {
 
             let mut now = scrub.time_for(SAVE_INTERVAL_BYTES);
             while now < uptime {
-                now += READ_TIME + scrub.step(Index(1)..Index(1), &NoopObserver);
+                now +=
+                    READ_TIME + scrub.step(PassKind::Background, Index(1)..Index(1), &NoopObserver);
             }
         }
         lock(&verified).len()

@@ -261,9 +261,9 @@ impl<R: Send + 'static> HealthMonitor<R> {
                     monitor.receive_report(from, incarnation, report);
                 }
             }
-            // If the log's files are damaged, a restart would forget any vote or acknowledgement.
-            // So drop all frames before the core can respond to them. A sole voter is exempt,
-            // because no other member relies on its promises.
+            // If the log's files are lost, a restart would forget any vote or acknowledgement. The
+            // log worker reports no further write, but the core would still repeat earlier
+            // promises, so drop all frames. No other member relies on those of a sole voter.
             TransportEvent::Frame { .. }
                 if damage.has(Part::LogFiles)
                     && monitor.upgrade().is_some_and(|own| !own.workers.is_sole_voter()) => {}

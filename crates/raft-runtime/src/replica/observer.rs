@@ -10,9 +10,8 @@ use balsa_raft_core::{Membership, NodeId};
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member_label};
-use balsa_raft_storage::StorageError;
 
-use crate::damage::{DamageMonitor, Part, Scrub, TransferEvent};
+use crate::damage::{DamageMonitor, Part, Scrub};
 use crate::directory::DataDir;
 use crate::environment::watch;
 use crate::error::NodeError;
@@ -262,15 +261,8 @@ impl Observer for NodeObserver {
             }
             Notice::SnapshotInstalled(meta) => {
                 tracing::info!(position = %meta.position, "snapshot installed");
-                self.damage.on_snapshot_installed();
             }
-            Notice::SnapshotOffered { fits } => {
-                self.space.on_snapshot_offer(*fits);
-                if !fits {
-                    self.damage.on_transfer_event(TransferEvent::Refused);
-                }
-            }
-            Notice::SnapshotChunkStored => self.damage.on_transfer_event(TransferEvent::Progress),
+            Notice::SnapshotOffered { fits } => self.space.on_snapshot_offer(*fits),
             Notice::NeedsAnotherSnapshot(member) => {
                 tracing::warn!(
                     member = self.label(*member),
@@ -286,17 +278,20 @@ impl Observer for NodeObserver {
                      disk space to keep it: give the voters more space, or the replica a faster link"
                 );
             }
-            Notice::StateFailed(error) => self.damage.report_failed_state(&error.without_advice()),
-            Notice::LogDamaged(error) => {
-                self.damage.report(Part::LogEntries, &error.without_advice())
+            // The repair logs any damage.
+            Notice::StateFailed(_) | Notice::LogDamaged(_) | Notice::SnapshotDamaged(_) => {}
+            Notice::LogSuspended(error) if error.is_damage() => {}
+            Notice::LogSuspended(error) => {
+                let what = "restore the log's files";
+                tracing::warn!(what, %error, "operation failed, will retry");
             }
-            Notice::SnapshotDamaged(error) => {
-                self.damage.report(Part::Snapshot, &error.without_advice())
-            }
+            Notice::LogResumed { restored: Some(error) } => tracing::warn!(
+                error,
+                "a file of the log was damaged, and is written again: find the program that has \
+                 touched it"
+            ),
+            Notice::LogResumed { restored: None } | Notice::SnapshotChunkStored => {}
             Notice::SnapshotFailed(error) => {
-                if matches!(error, StorageError::Corrupt { .. }) {
-                    self.damage.report(Part::State, &error.without_advice());
-                }
                 tracing::warn!(what = "take a snapshot", %error, "operation failed, will retry");
             }
             Notice::Failed { what, error } => {
@@ -304,6 +299,7 @@ impl Observer for NodeObserver {
             }
             _ => {}
         }
+        self.damage.notice(notice);
         self.event_metrics.notice(notice);
         self.user_observer.notice(notice);
     }

@@ -112,6 +112,7 @@ impl EventMetrics {
             Notice::SnapshotOffered { .. }
             | Notice::SnapshotChunkStored
             | Notice::TransferFailed { .. }
+            | Notice::LogResumed { .. }
             | Notice::NeedsAnotherSnapshot(_)
             | Notice::SnapshotAborted(_) => {}
             Notice::RoundBegun(_) => self.read_rounds.increment(1),
@@ -126,6 +127,7 @@ impl EventMetrics {
             Notice::Failed { .. }
             | Notice::StateFailed(_)
             | Notice::LogDamaged(_)
+            | Notice::LogSuspended(_)
             | Notice::SnapshotDamaged(_) => self.disk_failures.increment(1),
             _ => {}
         }

@@ -307,6 +307,12 @@ impl<R> WorkerContext<R> {
         self.wait_and_run_raft();
     }
 
+    /// Asks the log worker to check its files, and to restore those that are lost.
+    pub(crate) fn restore_log_files(&self) {
+        lock(&self.inboxes).log.restores_files = true;
+        self.wake(Worker::Log);
+    }
+
     /// Moves a worker's input into the inboxes of the thread that runs it.
     fn take_input(&self, worker: Worker, inboxes: &mut Inboxes) {
         inboxes.take_input(worker, &mut lock(&self.inboxes));

@@ -382,6 +382,11 @@ impl<R: Send + 'static> WorkerHandle<R> {
         self.context.notify(Event::RenewSnapshot { purge_through });
     }
 
+    /// Asks the log worker to check its files, and to restore those that are lost.
+    pub(crate) fn restore_log_files(&self) {
+        self.context.restore_log_files();
+    }
+
     /// Reports the voters' health, which a leader uses to decide whether to hand over; see
     /// [`Event::Fitness`].
     pub(crate) fn report_fitness(&self, fitness: BTreeMap<NodeId, Fitness>) {

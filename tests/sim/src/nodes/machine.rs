@@ -21,7 +21,7 @@ use balsa_raft_driver::OpenError;
 use balsa_raft_runtime::{NodeError, ReplacementOutcome, StartError};
 use balsa_raft_storage::StorageError;
 use balsa_raft_storage::files::Files;
-use balsa_raft_storage::testing::{Outage, SimFiles};
+use balsa_raft_storage::testing::{Failure, Outage, SimFiles, Tampering};
 use tokio::time::sleep;
 
 use super::clients::watch_node;
@@ -84,6 +84,9 @@ pub struct Machine {
     pub may_be_corrupt: Cell<bool>,
     /// Whether a file of its member has [rotted](Machine::rot).
     has_rotted: Cell<bool>,
+    /// Whether a call to its disk was [made to fail](Machine::fail_call_at), which may end its node
+    /// once.
+    has_failing_call: Cell<bool>,
     /// For the viewer.
     pub is_partitioned: Cell<bool>,
     /// The member that was told that it must never run again with this directory.
@@ -147,6 +150,7 @@ impl Machine {
             was_forced: Cell::new(false),
             may_be_corrupt: Cell::new(false),
             has_rotted: Cell::new(false),
+            has_failing_call: Cell::new(false),
             is_partitioned: Cell::new(false),
             dismissed: Cell::new(None),
             dismissed_instance: RefCell::new(None),
@@ -255,6 +259,18 @@ impl Machine {
         let byte = disk.contents(file).expect("the file exists")[offset as usize];
         disk.damage(file, offset, &[byte ^ 1]).expect("the file exists");
         self.has_rotted.set(true);
+    }
+
+    /// Deletes or replaces a file, whether its node is running or not.
+    pub fn tamper(&self, file: &str, tampering: Tampering) {
+        self.disk.borrow().tamper(file, tampering).expect("the file exists");
+        self.has_rotted.set(true);
+    }
+
+    /// Makes one call to its disk fail; see [`SimFiles::fail_call_at`].
+    pub fn fail_call_at(&self, call: u64) {
+        self.disk.borrow().fail_call_at(call);
+        self.has_failing_call.set(true);
     }
 
     /// Damages the state of its node, if that is ready.
@@ -468,6 +484,12 @@ fn handle_exit(world: &World, machine: &Machine, exit: Exit) {
         Exit::Stopped => world.count("graceful stops"),
         Exit::Failure(message) if message.contains(&ErrorKind::StorageFull.to_string()) => {
             world.count("exits with a full disk");
+        }
+        Exit::Failure(message)
+            if message.contains(&Failure::Device.error().to_string())
+                && machine.has_failing_call.take() =>
+        {
+            world.count("exits after a failing call");
         }
         Exit::Failure(message) => world.fail(machine.id, property::NO_FALSE_ALARMS, message),
         Exit::Complaint(complaint) => {

@@ -246,6 +246,11 @@ impl<'a> CarelessOperator<'a> {
                 && (target.member.get() != member
                     || target.disk.borrow().exists(file).is_ok_and(|exists| !exists))
         };
+        // The scrub would take a quarter of an hour to find some of this damage. A start reads it all.
+        let is_noticed = || target.knows_of_damage() || needs_operator() || is_gone();
+        if !world.wait_for(Duration::from_secs(5), is_noticed).await {
+            target.restart(world, Outage::Kill, Duration::ZERO);
+        }
         if !world.wait_for(RECOVERY_TIMEOUT, || needs_operator() || is_gone()).await {
             self.operator.give_up(&format!("{file} stays damaged")).await;
         }

@@ -14,6 +14,7 @@
 //! | `clients`, `leases` | writes, reads, watches and users; leases and a lock |
 //! | `faults`, `mistakes`, `copies`, `operator` | what goes wrong, and the repairs that the errors ask for |
 //! | `sickness` | the check that a majority serves while the other members are sick |
+//! | `repairs` | the check that a repair ends |
 //! | `history` | the checks of [`property`] |
 //! | `run` | a random run |
 //! | `world`, `recorder` | what the tasks share; the trace |
@@ -33,6 +34,7 @@ mod mistakes;
 pub mod operator;
 pub mod process;
 pub mod recorder;
+pub mod repairs;
 mod run;
 pub mod sickness;
 pub mod state;
@@ -90,6 +92,9 @@ pub mod property {
     /// A member sets its directory aside only if that is damaged, and if the voters that know of no
     /// damage are a quorum.
     pub const SAFE_REPAIRS: &str = "a repair leaves a quorum of intact members";
+    /// A damaged member becomes intact or asks for the operator, also if a call has failed on the
+    /// way.
+    pub const REPAIRS_END: &str = "every repair ends once the fault has passed";
     /// When the faults end, and the operator does what the errors say, the cluster is whole again.
     pub const RECOVERY: &str = "every node becomes ready or reports what to do";
 }

@@ -29,8 +29,6 @@ use super::world::{MAX_DRIFT_PER_MILLE, World};
 
 /// Half as many heartbeats as by default. They are most of the cost of a run.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
-/// A pass begins every four seconds, so that the scrub meets all faults.
-const SCRUB_BYTES_PER_SECOND: u64 = 16 << 20;
 
 /// Short enough that partitions and crashes lead to evictions.
 const READ_REPLICA_TIMEOUT: Duration = Duration::from_secs(5);
@@ -262,7 +260,6 @@ fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
             raft.limits.trailing_bytes =
                 raft.limits.trailing_bytes.min(settings.snapshot_entries << 10);
         })
-        .storage(|storage| storage.scrub_bytes_per_second = SCRUB_BYTES_PER_SECOND)
         // As in the `balsa` binary. The default would depend on the host's memory.
         .quota_bytes(None)
         .cluster(|cluster| {

@@ -2,7 +2,9 @@
 //! does not, and assert which error a node reports. All properties are checked meanwhile.
 
 mod deletes;
+mod failing_calls;
 mod firewalls;
+mod lost_files;
 mod read_replicas;
 mod rejoins;
 mod repairs;

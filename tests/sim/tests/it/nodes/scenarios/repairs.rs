@@ -6,7 +6,7 @@ use balsa_kv_service::Condition;
 use balsa_raft_core::NodeId;
 use balsa_raft_driver::Worker;
 use balsa_raft_storage::files::Files;
-use balsa_raft_storage::testing::Outage;
+use balsa_raft_storage::testing::{Outage, Tampering};
 use balsa_sim::nodes::machine::Machine;
 use balsa_sim::nodes::operator::url;
 use balsa_sim::nodes::state::StateDamage;
@@ -16,10 +16,15 @@ use tokio::time::sleep;
 use super::safeguards::catches;
 use super::{A_WHILE, Scene, joining, listed, scenario};
 
+/// At the default rate, the scrub has read a small member's data within this time after its start.
+const FIRST_SCRUB: Duration = Duration::from_secs(20 * 60);
+
 /// What a test damages.
 #[derive(Clone, Copy)]
 enum Victim {
     Record,
+    /// It is deleted.
+    LogIdentity,
     SegmentHeader,
     /// The entry that records the storage ids.
     OldEntry,
@@ -181,9 +186,13 @@ fn a_member_that_starts_without_its_state_votes_and_is_repaired() {
 
 #[test]
 fn a_sole_member_repairs_its_snapshot_and_its_old_entries() {
-    for victim in
-        [Victim::Snapshot, Victim::SnapshotManifest, Victim::OldEntry, Victim::PurgedEntry]
-    {
+    for victim in [
+        Victim::Snapshot,
+        Victim::SnapshotManifest,
+        Victim::SegmentHeader,
+        Victim::OldEntry,
+        Victim::PurgedEntry,
+    ] {
         scenario(listed(1), async |scene| {
             if matches!(victim, Victim::OldEntry) {
                 scene.start_cluster().await;
@@ -193,14 +202,45 @@ fn a_sole_member_repairs_its_snapshot_and_its_old_entries() {
             scene.put(1).await;
             sleep(A_WHILE).await;
             rot(scene.machine(1), victim);
-            scene.until("a finding", || scene.machine(1).knows_of_damage()).await;
-            scene.wait_until_intact(&[1]).await;
+            let is_repaired = || scene.disk(1).contents("member/repaired-locally").is_ok();
+            assert!(scene.world.wait_for(FIRST_SCRUB, is_repaired).await);
+            assert!(scene.machine(1).is_intact());
 
             scene.crash(&[1]);
             scene.start(&[1]);
             scene.get(1).await;
         });
     }
+}
+
+#[test]
+fn a_repair_from_its_own_data_leaves_a_member_its_daily_copy() {
+    scenario(listed(3), async |scene| {
+        scene.start_with_purged_logs().await;
+        let machine = scene.machine(scene.leader() % 3 + 1);
+        rot(machine, Victim::SnapshotManifest);
+        scene.until("a finding", || machine.knows_of_damage()).await;
+        scene.wait_until_intact(&[machine.id.0]).await;
+        sleep(A_WHILE).await;
+
+        machine.damage_state(StateDamage::Scrubs);
+        scene.wait_until_intact(&[machine.id.0]).await;
+    });
+}
+
+#[test]
+fn a_sole_member_finds_out_within_seconds_that_damage_to_its_state_is_gone() {
+    scenario(listed(1), async |scene| {
+        scene.start_cluster().await;
+        let machine = scene.machine(1);
+        machine.damage_state(StateDamage::Scrubs);
+        sleep(A_WHILE * 30).await;
+        let node = scene.ready(1).await;
+        assert!(node.client.cluster().replica().is_state_suspect());
+
+        machine.process().unwrap().state.set_damage(None);
+        scene.wait_until_intact(&[1]).await;
+    });
 }
 
 #[test]
@@ -325,7 +365,7 @@ fn a_member_behind_a_firewall_is_replaced_only_once_its_successor_can_join() {
 
 #[test]
 fn a_replacement_waits_for_the_member_that_is_down() {
-    for (victim, may_vote) in [(Victim::Record, true), (Victim::SegmentHeader, false)] {
+    for (victim, may_vote) in [(Victim::Record, true), (Victim::LogIdentity, false)] {
         scenario(joining(3, 3), async |scene| {
             scene.start_cluster().await;
             scene.put(1).await;
@@ -449,22 +489,11 @@ fn a_damaged_copy_does_not_replace_its_running_original() {
 }
 
 #[test]
-fn a_damaged_log_stops_a_member_unless_it_is_the_only_voter() {
+fn a_lost_log_stops_a_member_that_the_others_can_do_without() {
     scenario(listed(3), async |scene| {
         scene.start_cluster().await;
-        rot(scene.machine(3), Victim::SegmentHeader);
-        scene.assert_reports(3, &[".seg is corrupt", "add it again"]).await;
-    });
-
-    scenario(joining(1, 1), async |scene| {
-        scene.start_cluster().await;
-        rot(scene.machine(1), Victim::SegmentHeader);
-        scene.until("a finding", || scene.machine(1).knows_of_damage()).await;
-        scene.assert_serves(&*scene.ready(1).await, A_WHILE).await;
-
-        // The same bit flips back.
-        rot(scene.machine(1), Victim::SegmentHeader);
-        scene.until("a clean scrub", || !scene.machine(1).knows_of_damage()).await;
+        rot(scene.machine(3), Victim::LogIdentity);
+        scene.assert_reports(3, &["identity is corrupt", "add it again"]).await;
     });
 }
 
@@ -473,6 +502,7 @@ fn rot(machine: &Machine, victim: Victim) {
     let segment = format!("member/log/{}", disk.list("member/log").unwrap()[0]);
     match victim {
         Victim::Record => machine.rot("member/record", 0),
+        Victim::LogIdentity => machine.tamper("member/log/identity", Tampering::Delete),
         Victim::SegmentHeader => machine.rot(&segment, 0),
         Victim::Snapshot | Victim::SnapshotManifest => {
             let newest = disk
@@ -492,7 +522,7 @@ fn rot(machine: &Machine, victim: Victim) {
 }
 
 impl Scene<'_> {
-    async fn wait_until_intact(&self, numbers: &[u64]) {
+    pub(super) async fn wait_until_intact(&self, numbers: &[u64]) {
         self.until("the repair", || numbers.iter().all(|number| self.machine(*number).is_intact()))
             .await;
     }
@@ -505,7 +535,7 @@ impl Scene<'_> {
         self.until("a finding", || self.machine(number).knows_of_damage()).await;
     }
 
-    async fn start_with_purged_logs(&self) {
+    pub(super) async fn start_with_purged_logs(&self) {
         for machine in &self.world.machines {
             machine.settings.borrow_mut().snapshot_entries = 10;
         }
