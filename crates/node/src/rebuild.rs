@@ -211,7 +211,8 @@ impl InitialState for InitialArchive {
     }
 
     fn confirm(&self, cluster: u64, is_new: bool) -> Result<(), StartError> {
-        let (archive, data_dir) = (self.archive.clone(), self.data_dir.clone());
+        let archive = self.archive.clone();
+        let data_dir = self.data_dir.clone();
         let check = SupersessionCheck { archive, data_dir, cluster, is_new };
         if self.has_claimed.load(Ordering::Relaxed) {
             return if self.run(self.finish(cluster))? { Ok(()) } else { Err(check.give_up()) };

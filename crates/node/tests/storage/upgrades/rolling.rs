@@ -24,9 +24,10 @@ async fn a_rolling_restart_fails_writes_only_when_the_leader_changes() {
 /// The long downtimes make each release install a snapshot that the other one has written. The short
 /// ones make it continue from the other one's state and log.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "builds the latest release; run by `make test-long PARTS=upgrade`"]
+#[ignore = "takes 20 seconds, after building the latest release; run by `make test-long`"]
 async fn a_cluster_is_upgraded_from_the_latest_release_and_rolled_back() {
-    let (released, current) = (released_server(), binaries::balsa());
+    let released = released_server();
+    let current = binaries::balsa();
     let mut cluster = clusters::unstarted(3, &[FREQUENT_SNAPSHOTS, NO_ELECTIONS]);
     for node in 0..cluster.size() {
         cluster.process(node).spec_mut().program = released.clone();
