@@ -2,8 +2,8 @@
 
 # The process tests that .ci/run repeats on RocksDB, since they depend on the store. The part
 # `release` of `make test-long` repeats all.
-ON_ROCKSDB := basics:: compaction:: crashes:: durability:: linearizable:: live_copies:: offline:: \
-	reads:: revision_bump:: wal_dir::
+ON_ROCKSDB := basics:: compaction:: crashes:: durability:: linearizable:: live_copies:: lost_tails:: \
+	offline:: reads:: revision_bump:: wal_dir::
 
 .PHONY: deps console test-extras extended test-extended test-console test-docs test-full fmt-check clippy deny
 

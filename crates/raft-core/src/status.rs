@@ -87,6 +87,13 @@ impl Raft {
         self.log.summary().term_at(index)
     }
 
+    /// Whether the log has entries of this term, or may have purged some.
+    pub fn may_have_entries_of(&self, term: Term) -> bool {
+        let log = self.log.summary();
+        let last = log.last_at_most(log.last().index, term);
+        last.is_none_or(|last| last.term == term)
+    }
+
     /// The size of the log after the newest snapshot, in bytes.
     pub fn log_bytes_after_snapshot(&self) -> u64 {
         self.log.summary().bytes_after(self.snapshots.newest)

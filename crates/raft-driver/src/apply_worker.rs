@@ -44,6 +44,8 @@ pub struct ApplyWorker<S: RawStateMachine + ?Sized> {
     /// durable beyond this index at the next request, the state machine has flushed by itself, and
     /// the flush is skipped.
     applied_at_flush_request: Index,
+    /// The last entry that [`ApplyItem::BeginFlush`] has begun to make durable.
+    flush_begun_at: Index,
     /// Whether the state machine has declined to apply the next entry until that entry is synced to
     /// the log.
     awaits_sync: bool,
@@ -92,6 +94,7 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
             entries: Vec::new(),
             synced: applied.index,
             applied_at_flush_request: applied.index,
+            flush_begun_at: applied.index,
             awaits_sync: false,
             snapshot: None,
             machine,
@@ -245,6 +248,10 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
                     self.install_snapshot(index, out)?;
                 }
                 ApplyItem::Flush => flush = true,
+                ApplyItem::BeginFlush => {
+                    self.apply(out)?;
+                    self.unless_damaged(Self::begin_flush)?;
+                }
             }
         }
 
@@ -479,6 +486,15 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         }
         self.applied_at_flush_request = self.applied.index;
         out.purge_bounds.push(PurgeBound { durable, ..PurgeBound::default() });
+        Ok(())
+    }
+
+    fn begin_flush(&mut self) -> Result<(), StorageError> {
+        // A flush leaves out the entries that are not in the log on disk yet.
+        let flushable = self.applied.index.min(self.synced);
+        if flushable > self.flush_begun_at && self.machine.begin_flush()? {
+            self.flush_begun_at = flushable;
+        }
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use balsa_raft_core::Config;
+use balsa_raft_net::TermLeader;
 use balsa_raft_net::codec::{MAX_CHUNK_BYTES, MAX_CONTENT_BYTES, MAX_ENTRIES};
 
 use crate::recovery::Loss;
@@ -21,6 +22,9 @@ pub struct DriverConfig {
     /// Which part of the node's data is damaged, if the caller has found damage. The node starts
     /// without that part, and the caller repairs it later.
     pub loss: Option<Loss>,
+    /// The last [`Notice::LeadersLearned`](crate::queues::Notice::LeadersLearned) of the previous
+    /// run. With `None`, the node does not check whether it has run apart from the other members.
+    pub term_leaders: Option<Vec<TermLeader>>,
     /// The limits on pending requests, snapshot transfers and unflushed state.
     pub limits: DriverLimits,
 }
@@ -33,6 +37,7 @@ impl DriverConfig {
             storage_id: None,
             force_new_cluster: false,
             loss: None,
+            term_leaders: None,
             limits: DriverLimits::default(),
         }
     }

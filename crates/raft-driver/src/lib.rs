@@ -125,6 +125,7 @@ pub mod raft_worker;
 pub mod recovery;
 pub mod request;
 pub mod snapshot_worker;
+mod term_leaders;
 mod workers;
 
 pub use config::{DriverConfig, DriverLimits, InvalidLimit};

@@ -37,6 +37,8 @@ pub enum Bug {
     RepairsWithoutQuorum,
     /// Writes are acknowledged although the log's files were deleted or replaced.
     IgnoresLostFiles,
+    /// A member follows a leader although it knows another leader for one of that leader's terms.
+    IgnoresTermLeaders,
 }
 
 impl Bug {
@@ -51,6 +53,7 @@ impl Bug {
         Bug::ForgetsForwardsOfGonePeer,
         Bug::RepairsWithoutQuorum,
         Bug::IgnoresLostFiles,
+        Bug::IgnoresTermLeaders,
     ];
 
     /// The name that selects the bug.
@@ -65,6 +68,7 @@ impl Bug {
             Bug::ForgetsForwardsOfGonePeer => "forgets-forwards-of-gone-peer",
             Bug::RepairsWithoutQuorum => "repairs-without-quorum",
             Bug::IgnoresLostFiles => "ignores-lost-files",
+            Bug::IgnoresTermLeaders => "ignores-term-leaders",
         }
     }
 
@@ -80,6 +84,7 @@ impl Bug {
             Bug::ForgetsForwardsOfGonePeer => 70,
             Bug::RepairsWithoutQuorum => 80,
             Bug::IgnoresLostFiles => 86,
+            Bug::IgnoresTermLeaders => 88,
         }
     }
 }

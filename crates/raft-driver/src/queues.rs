@@ -19,7 +19,8 @@ use balsa_raft_core::{
     SnapshotMeta, StepDownReason, StopReason, Term, Ticket, TransferId, Write,
 };
 use balsa_raft_net::{
-    Frame, HandshakeError, SnapshotChunk, SnapshotHeader, SnapshotProgress, TransportEvent,
+    Frame, HandshakeError, SnapshotChunk, SnapshotHeader, SnapshotProgress, TermLeader,
+    TransportEvent,
 };
 use balsa_raft_storage::{SnapshotJob, StorageError};
 
@@ -165,6 +166,8 @@ pub enum ApplyItem {
     /// [`DriverLimits::unflushed_bytes`](crate::DriverLimits::unflushed_bytes). The flush is
     /// skipped if the state machine has flushed by itself in the meantime.
     Flush,
+    /// Begin a flush of the state if it has changed since the last one began, and do not wait for it.
+    BeginFlush,
 }
 
 /// The input of the fetch worker.
@@ -454,6 +457,17 @@ pub enum Notice {
         term: Term,
         /// The leader of this term, if known.
         leader: Option<NodeId>,
+    },
+    /// The node knows the leader of another term. The caller should store the list, and pass it to
+    /// the next run as [`DriverConfig::term_leaders`](crate::DriverConfig::term_leaders).
+    LeadersLearned(Vec<TermLeader>),
+    /// A peer knows another leader for a term than this node does, so the two have run apart. Its
+    /// message was ignored.
+    RanApart {
+        /// The peer.
+        peer: NodeId,
+        /// The term that had two leaders.
+        term: Term,
     },
     /// See [`balsa_raft_core::Effect::SteppedDown`].
     SteppedDown {

@@ -37,15 +37,19 @@ use balsa_raft_core::{
     Membership, Message, NodeId, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round,
     Status, Step, StopReason, Term, Ticket, Time, planted,
 };
-use balsa_raft_net::{ForwardRejection, Frame, FrameBody, HandshakeError, TransportEvent};
+use balsa_raft_net::{
+    ForwardRejection, Frame, FrameBody, HandshakeError, TermLeader, TransportEvent,
+};
 use balsa_raft_storage::Validator;
 use bytes::Bytes;
 
+use crate::config::DriverConfig;
 use crate::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox, WaitTarget};
 use crate::request::{
     Completion, IndeterminateReason, LogTail, MAX_COMMAND_BYTES, RejectReason, Request,
     RequestBody, RequestError, Response, Timeout, Waiter,
 };
+use crate::term_leaders::TermLeaders;
 
 /// Owns the core, and the requests that wait for it.
 pub struct RaftWorker {
@@ -69,6 +73,8 @@ pub struct RaftWorker {
     committing: VecDeque<(LogId, Ticket)>,
     forwards: ReceivedForwards,
     storage_ids: StorageIds,
+    /// `None` if this node does not compare its history with that of its peers.
+    term_leaders: Option<TermLeaders>,
     /// The newest heartbeat round that was sent, and its term.
     newest_round: (Term, Round),
     /// The node must stop. The core gets no more requests.
@@ -78,18 +84,14 @@ pub struct RaftWorker {
 }
 
 impl RaftWorker {
-    /// A worker for a freshly restored core. `storage_id` identifies this node's data directory, if
-    /// it has one. `validator` checks whether the state machine can decode a command.
-    pub fn new(
-        raft: Raft,
-        config: &balsa_raft_core::Config,
-        storage_id: Option<u64>,
-        validator: Arc<dyn Validator>,
-    ) -> RaftWorker {
+    /// A worker for a freshly restored core. `validator` checks whether the state machine can decode
+    /// a command.
+    pub fn new(raft: Raft, config: &DriverConfig, validator: Arc<dyn Validator>) -> RaftWorker {
+        let DriverConfig { raft: config, storage_id, term_leaders, .. } = config;
         let Status { role, leader, hard_state, membership, applied, .. } = raft.status();
         let core_wakeup = raft.next_wakeup();
         let mut storage_ids = StorageIds::default();
-        if let Some(id) = storage_id {
+        if let Some(id) = *storage_id {
             storage_ids.learn(config.id, id, &membership);
         }
 
@@ -108,6 +110,7 @@ impl RaftWorker {
             committing: VecDeque::new(),
             forwards: ReceivedForwards::default(),
             storage_ids,
+            term_leaders: term_leaders.as_deref().map(TermLeaders::new),
             newest_round: (hard_state.term, Round::default()),
             is_stopping: false,
             core_wakeup,
@@ -217,7 +220,9 @@ impl RaftWorker {
         match event {
             TransportEvent::Frame { from, incarnation, frame } => match frame.body {
                 FrameBody::Raft(message) if message.from == from => {
-                    self.step(now, Event::Message { incarnation, message }, out);
+                    if self.shares_history(incarnation, &message, &frame.leaders, out) {
+                        self.step(now, Event::Message { incarnation, message }, out);
+                    }
                 }
                 FrameBody::Raft(_) => ignore(from, IgnoreReason::Misdirected, out),
                 FrameBody::Forward { term, request, format, payload } => {
@@ -245,6 +250,9 @@ impl RaftWorker {
             },
             TransportEvent::PeerConnected { peer, storage_id, .. } => {
                 self.storage_ids.learn(peer, storage_id, &self.membership);
+                if let Some(leaders) = &mut self.term_leaders {
+                    leaders.on_connected(peer);
+                }
             }
             TransportEvent::PeerUnreachable(peer) => {
                 out.fetch.push(FetchItem::PeerLost(peer));
@@ -265,6 +273,50 @@ impl RaftWorker {
                 out.outgoing.notices.push(Notice::PeerRejected { peer, by_peer, error });
             }
         }
+    }
+
+    /// Compares the leaders that the sender of a message knows of with those that this node knows
+    /// of, and returns whether the core may see the message. `process` is the sender's process.
+    fn shares_history<R>(
+        &mut self,
+        process: Incarnation,
+        message: &Message,
+        attached: &[TermLeader],
+        out: &mut Output<R>,
+    ) -> bool {
+        let Some(leaders) = &mut self.term_leaders else { return true };
+        // The sender's later messages have no ids, and would pass.
+        if self.is_stopping {
+            return false;
+        }
+
+        leaders.on_message(message);
+
+        // The only voter is a quorum by itself, so it would never give way. The core has a rule of
+        // its own for this case.
+        if self.membership.voters.iter().eq([&self.own.0]) && !self.membership.is_joint() {
+            return true;
+        }
+
+        let Message { from, term, .. } = *message;
+        let is_from_leader = matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. });
+        let sender = is_from_leader.then_some(TermLeader { term, process });
+        let theirs = attached.iter().copied().chain(sender);
+        let has_entries = |term| self.raft.may_have_entries_of(term);
+        if let Some(term) = leaders.find_conflict(theirs.clone(), has_entries) {
+            out.outgoing.notices.push(Notice::RanApart { peer: from, term });
+            // The side that has a leader has a quorum, and goes on.
+            if is_from_leader && self.leader.is_none_or(|leader| leader == from) {
+                self.is_stopping = true;
+                out.outgoing.stop = Some(StopReason::Forked);
+            }
+            return false;
+        }
+
+        if is_from_leader && term >= self.term && leaders.learn(theirs) {
+            out.outgoing.notices.push(Notice::LeadersLearned(leaders.list()));
+        }
+        true
     }
 
     /// Rejects the forwarded writes that this node must not propose, and returns the rest.
@@ -497,7 +549,10 @@ impl RaftWorker {
             Effect::Send(message) => {
                 self.notice_round(&message, out);
                 let to = message.to;
-                out.outgoing.frames.push((to, Frame::new(FrameBody::Raft(message))));
+                let leaders = self.term_leaders.as_ref().map(|known| known.to_attach(&message));
+                let leaders = leaders.unwrap_or_default();
+                let frame = Frame { leaders, ..Frame::new(FrameBody::Raft(message)) };
+                out.outgoing.frames.push((to, frame));
             }
             Effect::Apply(entries) => {
                 out.committed = entries.last().map(|entry| entry.index).or(out.committed);
@@ -528,6 +583,10 @@ impl RaftWorker {
                 self.term = term;
                 self.leader = leader;
                 out.outgoing.notices.push(Notice::RoleChanged { role, term, leader });
+                if let (RoleName::Leader, Some(leaders)) = (role, &mut self.term_leaders) {
+                    leaders.learn([TermLeader { term, process: self.own.1 }].into_iter());
+                    out.outgoing.notices.push(Notice::LeadersLearned(leaders.list()));
+                }
             }
             Effect::SteppedDown { reason, other } => {
                 out.outgoing.notices.push(Notice::SteppedDown { reason, other });

@@ -88,7 +88,7 @@ impl<S: RawStateMachine + ?Sized> Workers<S> {
         apply.is_damaged = is_state_lost;
 
         let workers = Workers {
-            raft: RaftWorker::new(raft, &config.raft, config.storage_id, validator.clone()),
+            raft: RaftWorker::new(raft, config, validator.clone()),
             log,
             apply,
             fetch: FetchWorker::new(reader, snapshots.clone(), validator, config.limits.clone()),

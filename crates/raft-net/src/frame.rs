@@ -11,7 +11,9 @@
 
 use std::fmt;
 
-use balsa_raft_core::{Index, Message, Rejection, RequestId, SnapshotMeta, Term, TransferId};
+use balsa_raft_core::{
+    Incarnation, Index, Message, Rejection, RequestId, SnapshotMeta, Term, TransferId,
+};
 use balsa_raft_storage::Chunk;
 use bytes::Bytes;
 
@@ -27,6 +29,24 @@ pub struct Frame {
     /// The tracing contexts of the client writes in this frame, for writes that are being traced.
     /// The receiver may ignore them.
     pub traces: Vec<TracedWrite>,
+    /// The leaders of recent terms, oldest first and at most [`TermLeader::MAX_KNOWN`]. Only vote
+    /// requests and a leader's first messages to a peer have them.
+    pub leaders: Vec<TermLeader>,
+}
+
+/// Which process has led a term. Members that know different processes for one term have run apart,
+/// for example because some of them were rolled back and have used the term again.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TermLeader {
+    /// The term.
+    pub term: Term,
+    /// The random id of its leader's process.
+    pub process: Incarnation,
+}
+
+impl TermLeader {
+    /// How many terms a member remembers. A frame with all of them still fits into one packet.
+    pub const MAX_KNOWN: usize = 64;
 }
 
 /// The tracing context of one client write that a frame carries.
@@ -182,7 +202,7 @@ impl Lane {
 impl Frame {
     /// A frame of group 0.
     pub fn new(body: FrameBody) -> Frame {
-        Frame { group: 0, body, traces: Vec::new() }
+        Frame { group: 0, body, traces: Vec::new(), leaders: Vec::new() }
     }
 
     /// The lane for this frame.

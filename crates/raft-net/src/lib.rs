@@ -69,7 +69,7 @@ pub use backoff::Backoff;
 pub use client::{ApplicationCall, PeerClient};
 pub use frame::{
     ForwardRejection, Frame, FrameBody, Lane, SnapshotChunk, SnapshotHeader, SnapshotProgress,
-    TraceContext, TracedWrite, TransferStatus,
+    TermLeader, TraceContext, TracedWrite, TransferStatus,
 };
 pub use handshake::{
     HandshakeError, HandshakeResponse, Hello, Identity, PROTOCOL_VERSION, StorageRecords,

@@ -360,6 +360,16 @@ impl DataDir {
         write_value(&*self.member_files()?, name, value)
     }
 
+    /// Like [`DataDir::write_metadata`], for a running node. It writes nothing if the directory has
+    /// been moved away, because that would create the directory again with only this file in it.
+    pub(crate) fn update_metadata(
+        &self,
+        name: &str,
+        value: &impl Serialize,
+    ) -> Result<(), StorageError> {
+        if self.has(LOG)? { self.write_metadata(name, value) } else { Ok(()) }
+    }
+
     /// Reads a metadata file written by [`DataDir::write_metadata`]; `None` if there is no such
     /// file.
     ///
@@ -530,6 +540,11 @@ impl DataDir {
             return Err(self.rejected("another process is using it"));
         }
         Ok(lock)
+    }
+
+    /// Durably deletes the state machine's files, so that the node rebuilds its state.
+    pub(crate) fn discard_state(&self) -> Result<(), StorageError> {
+        if self.has(STATE)? { self.empty(&member(STATE)) } else { Ok(()) }
     }
 
     fn delete_parts(&self, operation: PendingOperation) -> Result<(), StorageError> {

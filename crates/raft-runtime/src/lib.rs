@@ -45,6 +45,8 @@ mod settings;
 pub mod space;
 mod start;
 pub mod telemetry;
+mod term_leaders;
+mod watermark;
 mod workers;
 
 pub use balsa_raft_net::DiskPressure;

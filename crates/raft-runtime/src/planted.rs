@@ -24,6 +24,8 @@ pub enum Bug {
     RejoinsAfterRestart,
     /// A repair never continues after its verification has failed with an error.
     GivesUpVerification,
+    /// The only member starts although its log has lost its end, and its directory is no copy.
+    ForgetsLostTail,
 }
 
 impl Bug {
@@ -37,6 +39,7 @@ impl Bug {
             Bug::ReplicaReadsLocally => "replica-reads-locally",
             Bug::RejoinsAfterRestart => "rejoins-after-restart",
             Bug::GivesUpVerification => "gives-up-verification",
+            Bug::ForgetsLostTail => "forgets-lost-tail",
         }
     }
 
@@ -50,6 +53,7 @@ impl Bug {
             Bug::ReplicaReadsLocally => 81,
             Bug::RejoinsAfterRestart => 85,
             Bug::GivesUpVerification => 87,
+            Bug::ForgetsLostTail => 89,
         }
     }
 }

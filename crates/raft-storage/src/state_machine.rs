@@ -108,6 +108,20 @@ pub trait RawStateMachine: Send + 'static {
     /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn flush(&mut self) -> Result<(), StorageError>;
 
+    /// Like [`RawStateMachine::flush`], but may return before the entries are durable, so that it
+    /// does not delay later entries. A node calls this about every ten seconds while the state
+    /// changes, so that its log is not the only copy of a write for long.
+    ///
+    /// Returns false if no flush can begin now; the node then asks again later. The default
+    /// flushes.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`RawStateMachine::flush`].
+    fn begin_flush(&mut self) -> Result<bool, StorageError> {
+        self.flush().map(|()| true)
+    }
+
     /// Does a small amount of background work while there are no entries to apply.
     ///
     /// Returns true if more work can be done right away, and false if the rest must wait for new

@@ -137,6 +137,16 @@ pub trait StateStore: Send + Sync {
     /// [`StorageError::Io`] if an I/O operation fails. The error is fatal.
     fn flush(&self) -> Result<(), StorageError>;
 
+    /// Like [`StateStore::flush`], but may return before the commits are durable. Returns false if
+    /// no flush can begin now without slowing down commits. The default flushes.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`StateStore::flush`].
+    fn begin_flush(&self) -> Result<bool, StorageError> {
+        self.flush().map(|()| true)
+    }
+
     /// The value that a key would have if the node crashed now.
     ///
     /// # Errors

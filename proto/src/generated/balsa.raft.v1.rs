@@ -661,6 +661,10 @@ pub struct Frame {
     /// id.
     #[prost(bytes = "bytes", tag = "8")]
     pub traces: ::prost::bytes::Bytes,
+    /// The leaders of recent terms, as far as the sender knows them. Each takes 16 bytes, in big-endian
+    /// order: 8 for the term, and 8 for the incarnation of its leader.
+    #[prost(bytes = "bytes", tag = "10")]
+    pub leaders: ::prost::bytes::Bytes,
     #[prost(oneof = "frame::Body", tags = "2, 3, 4, 5, 6, 7, 9")]
     pub body: ::core::option::Option<frame::Body>,
 }

@@ -207,6 +207,8 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     "leader-ignores-links",
     // With a script: tests/it/nodes/scenarios.
     "tunnels-to-clone",
+    "ignores-term-leaders",
+    "forgets-lost-tail",
     "repairs-without-quorum",
     "repair-resets-log",
     "ignores-lost-files",

@@ -456,6 +456,10 @@ impl RawStateMachine for KvStateMachine {
         self.store.flush()
     }
 
+    fn begin_flush(&mut self) -> Result<bool, StorageError> {
+        self.store.begin_flush()
+    }
+
     /// Continues removing compacted history.
     fn idle(&mut self) -> Result<bool, StorageError> {
         if self.current.is_compaction_finished() || self.unsynced.is_filling() {

@@ -46,6 +46,23 @@ async fn a_sole_member_starts_from_a_live_copy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_copy_starts_over_an_original_whose_log_has_grown_by_a_segment() {
+    let mut cluster = Cluster::start(1, &[NO_BALLAST]).await;
+    let home = cluster.directory().to_owned();
+    copy_during_write(&mut cluster).await;
+    until("the end of the first segment", async || {
+        cluster.write_large_values(0, 1).await;
+        succeed(&home, "ls n1/member/log/*.seg").lines().count() > 1
+    })
+    .await;
+
+    cluster.kill_node(0);
+    succeed(&home, "cp -r copy/member n1");
+    cluster.start_node(0).await;
+    assert_eq!(get(&mut cluster, 0).await, "before");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_member_with_a_peer_does_not_start_from_a_live_copy_but_is_exported() {
     let mut cluster = Cluster::start(2, &[FAST_ELECTIONS, NO_BALLAST]).await;
     copy_during_write(&mut cluster).await;

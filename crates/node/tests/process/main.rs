@@ -50,6 +50,7 @@ mod leases;
 mod linearizable;
 mod live_copies;
 mod logs;
+mod lost_tails;
 mod many_watches;
 mod members;
 mod monitor;

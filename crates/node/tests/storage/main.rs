@@ -5,6 +5,7 @@ mod broken_streams;
 mod builds;
 mod clusters;
 mod corruption;
+mod flushes;
 mod log_stores;
 mod read_replicas;
 mod upgrades;

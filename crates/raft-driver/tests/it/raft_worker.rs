@@ -7,6 +7,7 @@ use balsa_raft_core::{
     PersistentState, Raft, Rejection, RequestId, Round, SnapshotMeta, StateStatus, StopReason,
     Term, Ticket, Time, WriteOp, WriteSeq,
 };
+use balsa_raft_driver::DriverConfig;
 use balsa_raft_driver::queues::{ApplyItem, Notice, Output, RaftInbox, WaitTarget};
 use balsa_raft_driver::raft_worker::RaftWorker;
 use balsa_raft_driver::request::{
@@ -31,7 +32,7 @@ fn worker() -> RaftWorker {
     let saved = PersistentState::bootstrap(SnapshotMeta::bootstrap(voters));
     let config = Config { pre_vote: false, ..Config::new(NODE, INCARNATION) };
     let raft = Raft::restore(config.clone(), saved, Time(0)).expect("restore core");
-    RaftWorker::new(raft, &config, None, Arc::new(Picky))
+    RaftWorker::new(raft, &DriverConfig::new(config), Arc::new(Picky))
 }
 
 /// Rejects one format, and empty commands.

@@ -23,7 +23,7 @@ use prost::Message as _;
 
 use crate::frame::{
     ForwardRejection, Frame, FrameBody, SnapshotChunk, SnapshotHeader, SnapshotProgress,
-    TraceContext, TracedWrite, TransferStatus,
+    TermLeader, TraceContext, TracedWrite, TransferStatus,
 };
 
 pub use balsa_proto::append::MAX_ENTRIES;
@@ -43,6 +43,8 @@ pub const MAX_NUMBER: u64 = i64::MAX as u64;
 
 /// The size of an encoded [`TracedWrite`], in bytes.
 const TRACE_BYTES: usize = 32;
+/// The size of an encoded [`TermLeader`], in bytes.
+const LEADER_BYTES: usize = 16;
 
 /// Encodes a frame with a checksum, for transports that send single frames. The gRPC transport has
 /// its own checksum for each message.
@@ -187,7 +189,24 @@ pub(crate) fn frame_to_wire(frame: &Frame) -> wire::Frame {
         FrameBody::Health(report) => Wire::Health(report.to_wire()),
     };
 
-    wire::Frame { group: frame.group, body: Some(body), traces: traces_to_wire(&frame.traces) }
+    wire::Frame {
+        group: frame.group,
+        body: Some(body),
+        traces: traces_to_wire(&frame.traces),
+        leaders: leaders_to_wire(&frame.leaders),
+    }
+}
+
+fn leaders_to_wire(leaders: &[TermLeader]) -> Bytes {
+    if leaders.is_empty() {
+        return Bytes::new();
+    }
+    let mut bytes = Vec::with_capacity(leaders.len() * LEADER_BYTES);
+    for TermLeader { term, process } in leaders {
+        bytes.put_u64(term.0);
+        bytes.put_u64(process.0);
+    }
+    bytes.into()
 }
 
 fn traces_to_wire(traces: &[TracedWrite]) -> Bytes {
@@ -391,7 +410,25 @@ pub(crate) fn frame_from_wire(frame: wire::Frame) -> Result<Frame, DecodeError> 
         Wire::Health(report) => FrameBody::Health(crate::HealthReport::from_wire(report)),
     };
 
-    Ok(Frame { group: frame.group, body, traces: traces_from_wire(&frame.traces)? })
+    Ok(Frame {
+        group: frame.group,
+        body,
+        traces: traces_from_wire(&frame.traces)?,
+        leaders: leaders_from_wire(&frame.leaders)?,
+    })
+}
+
+fn leaders_from_wire(bytes: &[u8]) -> Result<Vec<TermLeader>, DecodeError> {
+    let is_too_long = bytes.len() > TermLeader::MAX_KNOWN * LEADER_BYTES;
+    if is_too_long || !bytes.len().is_multiple_of(LEADER_BYTES) {
+        let what = "the length of a frame's leaders";
+        return Err(DecodeError::OutOfRange { what, value: bytes.len() as u64 });
+    }
+    let decode = |mut bytes: &[u8]| TermLeader {
+        term: Term(bytes.get_u64()),
+        process: Incarnation(bytes.get_u64()),
+    };
+    Ok(bytes.chunks_exact(LEADER_BYTES).map(decode).collect())
 }
 
 fn traces_from_wire(bytes: &[u8]) -> Result<Vec<TracedWrite>, DecodeError> {

@@ -39,7 +39,17 @@ pub(crate) fn any_frame() -> impl Strategy<Value = Frame> {
         balsa_raft_net::TracedWrite { index: Index(index), context }
     });
     let traces = proptest::collection::vec(trace, 0..3);
-    (any::<u64>(), body, traces).prop_map(|(group, body, traces)| Frame { group, body, traces })
+    let leader = any::<(u64, u64)>().prop_map(|(term, process)| balsa_raft_net::TermLeader {
+        term: balsa_raft_core::Term(term),
+        process: balsa_raft_core::Incarnation(process),
+    });
+    let leaders = proptest::collection::vec(leader, 0..3);
+    (any::<u64>(), body, traces, leaders).prop_map(|(group, body, traces, leaders)| Frame {
+        group,
+        body,
+        traces,
+        leaders,
+    })
 }
 
 fn health_report() -> impl Strategy<Value = balsa_raft_net::HealthReport> {

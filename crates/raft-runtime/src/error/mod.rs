@@ -9,10 +9,12 @@ use std::sync::Arc;
 
 use balsa_raft_core::{NodeId, StopReason};
 use balsa_raft_driver::{FatalError, OpenError};
-use balsa_raft_net::{InvalidAddress, ListenError};
+use balsa_raft_net::{Epoch, InvalidAddress, ListenError};
 use balsa_raft_storage::StorageError;
 
 use crate::settings::SettingNames;
+use crate::start::LostTail;
+use refusals::explain_lost_tail;
 pub use refusals::{AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, Rival};
 pub use restart::Restart;
 
@@ -75,6 +77,17 @@ pub enum StartError {
         /// The peer that remembers the old data directory.
         responder: NodeId,
     },
+    /// The log of the cluster's only member has lost its end, which may have held acknowledged
+    /// writes. The node starts again once the log is back, or if a new cluster is forced.
+    #[error("{}", explain_lost_tail(directory, lost, *epoch, NAMES))]
+    LostTail {
+        /// The data directory.
+        directory: String,
+        /// The entries that are missing.
+        lost: LostTail,
+        /// The epoch that a setting must name to force a new cluster, if it must name one.
+        epoch: Option<Epoch>,
+    },
     /// The cluster to join does not know this node, or is unreachable.
     #[error("{}", .0.explain(NAMES))]
     Join(JoinError),
@@ -134,6 +147,7 @@ impl StartError {
             self,
             StartError::Ended(NodeError::Dismissed(_) | NodeError::Conflict(_))
                 | StartError::DataDirectoryLost { .. }
+                | StartError::LostTail { .. }
                 | StartError::NotAdmitted(_)
                 | StartError::Dismissed { .. }
                 | StartError::NotForced(_)
@@ -170,6 +184,9 @@ impl StartError {
             StartError::NotForced(error) => error.explain(names),
             StartError::Dismissed { reason, record } => {
                 refusals::explain_dismissal(reason, record, names)
+            }
+            StartError::LostTail { directory, lost, epoch } => {
+                explain_lost_tail(directory, lost, *epoch, names)
             }
             StartError::Ended(NodeError::Conflict(error)) => error.explain(names),
             error => error.to_string(),

@@ -13,6 +13,7 @@ use balsa_raft_net::{Application, Epoch, HandshakeError, JoinStatus};
 use super::BoxError;
 use crate::membership::InitialMember;
 use crate::settings::SettingNames;
+use crate::start::LostTail;
 
 /// The settings contradict each other or the data directory.
 #[derive(Debug)]
@@ -392,5 +393,23 @@ pub(super) fn explain_dismissal(
          may be a learner. To keep this directory's data instead of theirs, stop all other \
          members, delete {} and force a new cluster from this member",
         record.display()
+    )
+}
+
+pub(super) fn explain_lost_tail(
+    directory: &str,
+    lost: &LostTail,
+    epoch: Option<Epoch>,
+    names: &SettingNames,
+) -> String {
+    let force = match epoch {
+        Some(epoch) => format!("{} {epoch}", names.force_from_epoch),
+        None => names.force_new_cluster.to_owned(),
+    };
+    format!(
+        "the log in {directory} ends earlier than it once did, and this is the only member: {lost} \
+         from the log, and they may hold acknowledged writes. If the log's disk is an old one or was \
+         rolled back, put the current one back. To go on with what the log and the state still \
+         have, start once with {force} (docs/operations/disk-failures.md#a-lost-end-of-the-log)"
     )
 }

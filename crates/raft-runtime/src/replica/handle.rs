@@ -20,6 +20,7 @@ use crate::health::{ClusterHealth, Diagnosis, HealthMonitor};
 use crate::space::SpaceReport;
 use crate::start::LostTail;
 use crate::telemetry::Registry;
+use crate::watermark::WatermarkWriter;
 use crate::workers::{CallError, Guard, Leadership, WorkerHandle};
 
 /// The maximum backoff before a retry while there is no leader.
@@ -46,6 +47,8 @@ pub struct ReplicaHandle<R> {
     /// The entries that were missing from the end of the log at startup, if any. Only a cluster's
     /// sole member can start after such a loss.
     pub lost_tail: Option<LostTail>,
+    /// `None` on a read replica.
+    pub(crate) watermark: Option<Arc<WatermarkWriter>>,
     /// The client for calls to other nodes.
     pub peers: PeerClient,
     /// Whether the transport has an address at which peers can reach this node. A node without one

@@ -26,6 +26,7 @@ use balsa_raft_core::RoleName;
 
 use crate::error::{NodeError, StartError};
 use crate::runtime::NodeRuntime;
+use crate::watermark::Moment;
 use crate::workers::WorkerSet;
 
 pub(crate) use changes::{Admission, NodeMemberService};
@@ -92,6 +93,9 @@ impl<R: Send + 'static> Replica<R> {
     /// Those of [`Self::wait`].
     pub async fn stop_without_transfer(&self) -> Result<(), NodeError> {
         let outcome = self.workers.stop().await;
+        if outcome.is_ok() {
+            self.handle.write_watermark(Moment::Stopped).await;
+        }
         let transport = Arc::clone(self.handle.peers.transport());
         let closed = self.runtime.handle().spawn(async move { transport.close().await });
         // The transport has its own timeouts. An error means that the runtime is gone.

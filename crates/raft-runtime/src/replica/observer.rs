@@ -1,7 +1,7 @@
 //! The built-in observer that every node has. It logs and counts events, and updates the
 //! transport's list of peers.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -9,7 +9,9 @@ use balsa_panics::lock;
 use balsa_raft_core::{Membership, NodeId};
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
-use balsa_raft_net::{Epoch, HandshakeError, Peer, PeerAddress, Transport, member_label};
+use balsa_raft_net::{
+    Epoch, HandshakeError, Peer, PeerAddress, TermLeader, Transport, member_label,
+};
 
 use crate::damage::{DamageMonitor, Part, Scrub};
 use crate::directory::DataDir;
@@ -56,6 +58,10 @@ pub(crate) struct NodeObserver {
     /// The last peer that rejected this node because it remembers a different data directory for
     /// this member, and the storage id of that directory.
     pub(crate) other_directory: watch::Sender<Option<(NodeId, u64)>>,
+    /// The leaders of recent terms; empty until the node has learned of a new one.
+    pub(crate) term_leaders: watch::Sender<Vec<TermLeader>>,
+    /// The peers that have run apart from this member, so that each is logged once.
+    apart: Mutex<BTreeSet<NodeId>>,
 }
 
 /// The observer's access to the transport, which is not available yet when the observer is created.
@@ -95,6 +101,8 @@ impl NodeObserver {
             data_dir: settings.data_dir.clone(),
             later_epoch: watch::Sender::new(Epoch::FIRST),
             other_directory: watch::Sender::new(None),
+            term_leaders: watch::Sender::new(Vec::new()),
+            apart: Mutex::default(),
         }
     }
 
@@ -209,6 +217,18 @@ impl Observer for NodeObserver {
             Notice::RoleChanged { role, term, leader } => {
                 let leader = leader.map(|leader| self.label(leader));
                 tracing::info!(%role, term = term.0, leader, "role changed");
+            }
+            Notice::LeadersLearned(leaders) => self.term_leaders.send_replace(leaders.clone()),
+            Notice::RanApart { peer, term } => {
+                if lock(&self.apart).insert(*peer) {
+                    tracing::error!(
+                        peer = self.label(*peer),
+                        term = term.0,
+                        "this member and a peer know different leaders for one term, so one of them \
+                         runs on an older copy of its data. They do not vote for or follow each \
+                         other (docs/operations/members.md#mistakes)"
+                    );
+                }
             }
             Notice::SteppedDown { reason, other } => {
                 let other = other.map(|other| self.label(other));

@@ -227,6 +227,11 @@ pub(crate) fn next_step(directory: DirectoryState, intent: Intent, reports: &Rep
     last_step
 }
 
+/// Whether a start of a member in this phase forces a new cluster, provided that its checks pass.
+pub(crate) fn forces(phase: Phase, intent: Intent) -> bool {
+    matches!(plan_for_member(phase, true, intent), (_, Step::Run(action)) if action.takes_effect())
+}
+
 /// The checks to run at startup, in order, and the step to take if they all pass.
 type Plan = (Vec<Check>, Step);
 

@@ -15,6 +15,7 @@ use crate::error::StartError;
 use crate::identity::ClusterRecord;
 use crate::replica::{NodeMemberService, Replica};
 use crate::settings::Settings;
+use crate::watermark::Moment;
 
 /// A node whose replica runs, and whose peer port is not open yet.
 pub struct StartedNode<R> {
@@ -51,6 +52,10 @@ impl<R: Send + 'static> StartedNode<R> {
         let StartedNode { node, settings, port, owner, join_task, record, .. } = self;
         let listening = async {
             force_new_cluster::finish(&settings, &record)?;
+            // The watermark has the times of the record, which is final only now.
+            node.handle.write_watermark(Moment::Running).await;
+            node.handle.spawn_until_ended(Arc::clone(&node.handle).follow_log());
+
             let runtime = node.runtime.handle();
             if node.handle.has_peer_port {
                 let members = Arc::new(NodeMemberService(Arc::downgrade(&node.handle)));

@@ -20,7 +20,7 @@ mod initial_members;
 mod initial_state;
 mod join;
 mod listen;
-mod live_copy;
+mod lost_tail;
 mod open;
 mod port;
 mod rejoin;
@@ -47,7 +47,8 @@ use decision::ForceAction;
 pub use initial_state::{Availability, InitialState};
 use join::JoinTask;
 pub use listen::StartedNode;
-pub use live_copy::LostTail;
+use lost_tail::LogEnd;
+pub use lost_tail::LostTail;
 pub(crate) use open::open;
 use port::PeerPort;
 pub use run::{RecoveredNode, StartReport, StateAccess};
@@ -66,7 +67,7 @@ pub struct OpenedNode {
     identity: Identity,
     record: ClusterRecord,
     force: ForceAction,
-    lost_tail: Option<LostTail>,
+    log_end: LogEnd,
     port: PeerPort,
     join_task: Option<JoinTask>,
     log: Box<dyn LogStore>,
@@ -156,20 +157,24 @@ impl OpenedNode {
     ///
     /// # Errors
     ///
-    /// [`StartError::Storage`] if the node cannot start from its data. [`StartError::NotForced`] if
-    /// a new cluster was to be forced, but the quorum has come back.
+    /// [`StartError::Storage`] or [`StartError::LostTail`] if the node cannot start from its data.
+    /// [`StartError::NotForced`] if a new cluster was to be forced, but the quorum has come back.
     pub async fn recover<R: Send + 'static>(
         self,
         machine: Box<dyn RawStateMachine<Reply = R>>,
     ) -> Result<RecoveredNode<R>, StartError> {
         let has_other_voters = self.has_other_voters();
         let OpenedNode { settings, runtime, owner, mut identity, mut record, force, .. } = self;
-        let mut stores = Stores { log: self.log, machine, snapshots: self.snapshots };
+        let stores = Stores { log: self.log, machine, snapshots: self.snapshots };
+        let mut log_end = self.log_end;
         let damage = Arc::clone(&self.damage);
         let recover = move || {
-            state::recover(&mut stores, &damage, has_other_voters).map(|loss| (stores, loss))
+            let mut stores = log_end.catch_up(stores)?;
+            let loss = state::recover(&mut stores, &damage, has_other_voters)?;
+            log_end.log_loss();
+            Ok::<_, StartError>((stores, loss, log_end.lost, log_end.committed))
         };
-        let (stores, loss) = runtime.blocking(recover).await?;
+        let (stores, loss, lost_tail, committed) = runtime.blocking(recover).await?;
 
         let last = force_new_cluster::last_known(stores.log.recovered(), stores.snapshots.newest());
         force_new_cluster::begin(
@@ -190,7 +195,8 @@ impl OpenedNode {
             identity,
             record,
             force,
-            lost_tail: self.lost_tail,
+            lost_tail,
+            committed,
             port: self.port,
             join_task: self.join_task,
             stores,

@@ -5,16 +5,16 @@ use std::sync::Arc;
 
 use balsa_raft_core::{Incarnation, Index, NodeId, StopReason};
 use balsa_raft_driver::join::GONE_TIMEOUTS;
-use balsa_raft_net::{Identity, NodeReport, Peer};
+use balsa_raft_net::{Epoch, Identity, NodeReport, Peer};
 use balsa_raft_storage::{DirectoryId, LogStore, RecoveredLog};
 
 use super::decision::{
     Check, Deployment, DirectoryState, ForceAction, ForceRequest, Intent, Mode, Phase, Refusal,
-    Reports, Step, Verdict, next_step,
+    Reports, Step, Verdict, forces, next_step,
 };
 use super::initial_state::PreparedState;
 use super::join::JoinTask;
-use super::live_copy::{self, LostTail, OpenedLog};
+use super::lost_tail::{self, LogEnd, LogRequest};
 use super::port::PeerPort;
 use super::rejoin::{self, Instance};
 use super::{OpenedNode, address, checks, force_new_cluster, initial_members, join, sole_voter};
@@ -35,7 +35,6 @@ pub(crate) struct Member {
     pub record: ClusterRecord,
     pub recovered: RecoveredLog,
     pub phase: Phase,
-    lost_tail: Option<LostTail>,
 }
 
 /// The member that a node with an empty directory is about to become.
@@ -64,7 +63,7 @@ struct Directory {
     deployment: Option<Deployment>,
     new_member: Option<NewMember>,
     member: Option<Member>,
-    log: Option<Box<dyn LogStore>>,
+    log: Option<(Box<dyn LogStore>, LogEnd)>,
     join_task: Option<JoinTask>,
 }
 
@@ -169,19 +168,22 @@ impl Start {
         record: ClusterRecord,
         phase: Phase,
     ) -> Result<(), StartError> {
-        let OpenedLog { log, storage_id, lost_tail } = {
-            let data_dir = self.settings.data_dir.clone();
-            let store = self.settings.storage.log_store.clone();
-            let snapshots = self.settings.storage.snapshot_store.clone();
-            let owner = owner.clone();
-            let seed = self.directory.seed;
-            let open = move || live_copy::open_log(&data_dir, store, snapshots, &owner, seed);
-            self.runtime.blocking(open).await?
+        let request = LogRequest {
+            data_dir: self.settings.data_dir.clone(),
+            log_store: self.settings.storage.log_store.clone(),
+            snapshots: self.settings.storage.snapshot_store.clone(),
+            owner: owner.clone(),
+            seed: self.directory.seed,
+            is_read_replica: self.settings.cluster.read_replica,
+            is_forced: forces(phase, self.intent_in(Some(record.epoch))),
+            epoch_to_name: (phase == Phase::Forced).then_some(record.epoch),
         };
+        let (log, log_end) = self.runtime.blocking(move || lost_tail::open_log(request)).await?;
 
+        let storage_id = log_end.storage_id();
         let identity = Identity { storage_id, ..self.identity(&owner, &record) };
         let recovered = log.recovered().clone();
-        let member = Member { owner, identity, record, recovered, phase, lost_tail };
+        let member = Member { owner, identity, record, recovered, phase };
         checks::check_role(&self.settings, &member)?;
         use_recorded_members(&mut self.settings, &member)?;
 
@@ -193,13 +195,17 @@ impl Start {
             Instance::new(&self.settings).map(|instance| instance.deployment()).transpose()?;
         self.directory.reports.clear();
         self.directory.member = Some(member);
-        self.directory.log = Some(log);
+        self.directory.log = Some((log, log_end));
         Ok(())
     }
 
     fn intent(&self) -> Intent {
+        self.intent_in(self.directory.member.as_ref().map(|member| member.record.epoch))
+    }
+
+    /// What the settings ask of a member in this epoch, or of a directory without a member.
+    fn intent_in(&self, epoch: Option<Epoch>) -> Intent {
         let settings = &self.settings;
-        let epoch = self.directory.member.as_ref().map(|member| member.record.epoch);
         Intent {
             mode: if settings.cluster.joins_by_itself() {
                 Mode::Join
@@ -397,7 +403,7 @@ impl Start {
         let has_backup = self.intent().has_backup;
         let Start { mut settings, runtime, directory, .. } = self;
         let Directory { state, seed, member, log, mut join_task, .. } = directory;
-        let (member, log) = member.zip(log).expect("only a member runs");
+        let (member, (log, log_end)) = member.zip(log).expect("only a member runs");
         if has_backup && !matches!(state, DirectoryState::Member { phase: Phase::Created, .. }) {
             tracing::warn!("ignoring the backup: this node already has data");
         }
@@ -431,7 +437,7 @@ impl Start {
                 // Do not tolerate a damaged snapshot if the log has lost its tail, as in a copy of
                 // a running member. The snapshot may have been the only copy of the missing
                 // entries.
-                let has_whole_log = member.lost_tail.is_none();
+                let has_whole_log = log_end.lost.is_none();
                 let open = move || match data_dir.open_snapshots(reserve) {
                     Err(error) if error.is_damage() && has_whole_log => {
                         damage.report(Part::Snapshot, &error.without_advice());
@@ -442,7 +448,12 @@ impl Start {
                 runtime.blocking(open).await?
             }
         };
-        let Member { owner, identity, record, lost_tail, .. } = member;
+        let log_base = member.recovered.log.base().index;
+        let store = Arc::clone(&snapshots);
+        let discard = move || log_end.discard_copied_state(&*store, log_base).map(|()| log_end);
+        let log_end = runtime.blocking(discard).await?;
+
+        let Member { owner, identity, record, .. } = member;
         Ok(OpenedNode {
             settings,
             runtime,
@@ -451,7 +462,7 @@ impl Start {
             identity,
             record,
             force,
-            lost_tail,
+            log_end,
             port,
             join_task,
             replacement,

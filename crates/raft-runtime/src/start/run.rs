@@ -28,8 +28,9 @@ use crate::runtime::NodeRuntime;
 use crate::settings::Settings;
 use crate::space::{self, Disk, SpaceMonitor, StateMeter};
 use crate::telemetry::sample_regularly;
+use crate::watermark::WatermarkWriter;
 use crate::workers::WorkerSet;
-use crate::{membership, set_aside};
+use crate::{membership, set_aside, term_leaders};
 
 /// A node whose state machine fits its log. It has applied no entry in this run yet.
 pub struct RecoveredNode<R> {
@@ -40,6 +41,8 @@ pub struct RecoveredNode<R> {
     pub(super) record: ClusterRecord,
     pub(super) force: ForceAction,
     pub(super) lost_tail: Option<LostTail>,
+    /// The entries up to here were committed before this run.
+    pub(super) committed: Index,
     pub(super) port: PeerPort,
     pub(super) join_task: Option<JoinTask>,
     pub(super) stores: Stores<dyn RawStateMachine<Reply = R>>,
@@ -137,7 +140,22 @@ impl<R: Send + 'static> RecoveredNode<R> {
         let scrub = Arc::new(Mutex::new(Some(scrub)));
         observer.scrub.get_or_init(|| Arc::downgrade(&scrub));
 
-        let config = DriverConfig { loss: self.loss, ..driver_config(&settings, &identity, force) };
+        // A read replica promises nothing, and its leader checks its history.
+        let (term_leaders, watermark) = if settings.cluster.read_replica {
+            (None, None)
+        } else {
+            let data_dir = settings.data_dir.clone();
+            let writer =
+                WatermarkWriter::new(data_dir.clone(), identity.storage_id, self.committed);
+            let read = move || term_leaders::read(&data_dir, identity.storage_id);
+            (Some(runtime.blocking(read).await?), Some(Arc::new(writer)))
+        };
+
+        let config = DriverConfig {
+            loss: self.loss,
+            term_leaders,
+            ..driver_config(&settings, &identity, force)
+        };
         let environment = settings.runtime.environment.clone();
         let workers_observer = Arc::clone(&observer);
         let start = move || WorkerSet::start(&config, stores, &environment, workers_observer);
@@ -155,6 +173,7 @@ impl<R: Send + 'static> RecoveredNode<R> {
             member: identity.node,
             lineage: identity.lineage,
             lost_tail: self.lost_tail,
+            watermark,
             peers: settings.peer_client(),
             has_peer_port: !port.addresses.is_empty(),
             links,
@@ -289,6 +308,12 @@ fn spawn_monitors<R: Send + 'static>(
     handle.spawn_until_ended(repairer.run());
     runtime.spawn(Scrub::run(scrub, workers.clone(), runtime.clone(), Arc::clone(observer)));
     runtime.spawn(Arc::clone(&observer.space).run(workers.clone(), runtime.clone()));
+    handle.spawn_until_ended(term_leaders::save_changes(
+        observer.term_leaders.subscribe(),
+        settings.data_dir.clone(),
+        handle.links.own.sender.storage_id,
+        runtime.clone(),
+    ));
 
     health.update();
     if !settings.runtime.environment.is_simulated() {

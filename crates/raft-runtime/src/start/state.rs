@@ -67,7 +67,7 @@ pub(super) fn recover<S: RawStateMachine + ?Sized>(
 ///
 /// The snapshot is verified in advance because its checksum is at its end. Otherwise the state
 /// machine might overwrite its own files before it discovers that the snapshot is damaged.
-fn verify_snapshot(
+pub(super) fn verify_snapshot(
     snapshots: &dyn SnapshotStore,
     base: Index,
     applied: Index,

@@ -111,12 +111,13 @@ impl EventMetrics {
             Notice::MembershipChanged { membership, .. } => self.count_promotions(membership),
             Notice::SnapshotOffered { .. }
             | Notice::SnapshotChunkStored
+            | Notice::LeadersLearned(_)
             | Notice::TransferFailed { .. }
             | Notice::LogResumed { .. }
             | Notice::NeedsAnotherSnapshot(_)
             | Notice::SnapshotAborted(_) => {}
             Notice::RoundBegun(_) => self.read_rounds.increment(1),
-            Notice::Ignored { .. } => self.ignored.increment(1),
+            Notice::Ignored { .. } | Notice::RanApart { .. } => self.ignored.increment(1),
             Notice::PeerRejected { .. } => self.rejected_peers.increment(1),
             Notice::SnapshotTaken(_) => self.snapshots_taken.increment(1),
             Notice::SnapshotInstalled(_) => self.snapshots_installed.increment(1),

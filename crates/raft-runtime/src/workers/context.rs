@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use balsa_panics::{lock, recover, uncontained};
 use balsa_raft_core::{Event, Index, NodeId, RoleName, Status, Term, Time};
-use balsa_raft_driver::queues::{Inboxes, Notice, Outgoing, Output, RaftInbox};
+use balsa_raft_driver::queues::{ApplyItem, Inboxes, Notice, Outgoing, Output, RaftInbox};
 use balsa_raft_driver::raft_worker::RaftWorker;
 use balsa_raft_driver::request::{
     CallId, Completion, PendingCalls, RejectReason, Request, RequestBody, RequestError, Response,
@@ -311,6 +311,12 @@ impl<R> WorkerContext<R> {
     pub(crate) fn restore_log_files(&self) {
         lock(&self.inboxes).log.restores_files = true;
         self.wake(Worker::Log);
+    }
+
+    /// Asks the apply worker to begin a flush of the state.
+    pub(crate) fn begin_flush(&self) {
+        lock(&self.inboxes).apply.items.push_back(ApplyItem::BeginFlush);
+        self.wake(Worker::Apply);
     }
 
     /// Moves a worker's input into the inboxes of the thread that runs it.

@@ -359,6 +359,11 @@ impl<R: Send + 'static> WorkerHandle<R> {
         self.context.notify(Event::ReclaimSpace { is_low_on_disk });
     }
 
+    /// Begins to make the state durable, if it has changed.
+    pub(crate) fn begin_flush(&self) {
+        self.context.begin_flush();
+    }
+
     /// Deletes the log entries and the old snapshots that are kept only for read replicas.
     pub(crate) fn free_space_of_replicas(&self) {
         self.context.notify(Event::NoSpaceForReplicas);

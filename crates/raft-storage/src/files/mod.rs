@@ -21,6 +21,7 @@ pub(crate) mod tracked;
 use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 pub use crate::directory::replace_file;
 pub use checksummed::ChecksummedFile;
@@ -168,6 +169,21 @@ pub trait Files: Send + Sync {
     /// Any error of the file system, in which case it is unknown what is durable.
     fn sync_dir(&self, name: &str) -> io::Result<()>;
 
+    /// When a file was created and last written. A node compares these times with those of its last
+    /// run, to tell whether its directory is a copy.
+    ///
+    /// The default asks the operating system about the [real path](Files::real_path). Without one,
+    /// both times are unknown.
+    ///
+    /// # Errors
+    ///
+    /// [`io::ErrorKind::NotFound`] if it does not exist, or another error of the file system.
+    fn times(&self, name: &str) -> io::Result<FileTimes> {
+        let Some(path) = self.real_path(name) else { return Ok(FileTimes::default()) };
+        let found = path.metadata()?;
+        Ok(FileTimes { created: found.created().ok(), modified: found.modified().ok() })
+    }
+
     /// Lists the names in a directory, sorted.
     ///
     /// # Errors
@@ -252,6 +268,15 @@ pub trait File: Send + Sync {
     /// Advises the operating system to drop its cached copy of a range, so that the next read
     /// reaches the disk.
     fn drop_cache(&self, _offset: u64, _length: u64) {}
+}
+
+/// The result of [`Files::times`]. A time is `None` if the file system does not record it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct FileTimes {
+    /// The birth time, which no copy preserves.
+    pub created: Option<SystemTime>,
+    /// The modification time, which `cp -a`, `rsync -a` and `tar` preserve.
+    pub modified: Option<SystemTime>,
 }
 
 /// A lock that is released when it is dropped.

@@ -330,14 +330,20 @@ impl RocksState {
             return Ok(());
         }
 
+        self.flush_in_background(writer).map(drop)
+    }
+
+    /// Starts a flush, unless that would stall commits. Returns whether it has started one.
+    fn flush_in_background(&self, writer: &mut Writer) -> Result<bool, StorageError> {
         let database = self.database();
-        if database.can_flush_without_stall()? {
-            writer.capture_pin();
-            writer.tombstones = 0;
-            writer.is_purge_due = false;
-            database.flush(false)?;
+        if !database.can_flush_without_stall()? {
+            return Ok(false);
         }
-        Ok(())
+        writer.capture_pin();
+        writer.tombstones = 0;
+        writer.is_purge_due = false;
+        database.flush(false)?;
+        Ok(true)
     }
 
     fn replace_database(
@@ -437,6 +443,11 @@ impl StateStore for RocksState {
             writer.capture_pin();
             self.database().flush(true)
         })
+    }
+
+    fn begin_flush(&self) -> Result<bool, StorageError> {
+        let mut writer = self.writer()?;
+        self.flush_in_background(&mut writer).inspect_err(|error| writer.fail(error))
     }
 
     fn durable_get(&self, keyspace: Keyspace, key: &[u8]) -> Result<Option<Bytes>, StorageError> {

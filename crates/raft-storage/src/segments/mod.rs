@@ -147,17 +147,14 @@ impl LogFactory for SegmentLogFactory {
 
         let files = &*directory.files;
         let storage_id = directory.id.storage_id;
-        let committed = ProgressFile::open(files, storage_id)?.current().committed;
+        let LogProgress { synced, committed } = ProgressFile::open(files, storage_id)?.current();
 
-        // Scan again, ignoring `progress`. If the segments alone form an intact log, the only
-        // problem is that `progress` records more frames: the log has lost its tail.
-        match recovery::scan(files, storage_id, 0) {
-            Ok((Recovery { hard_state, log, index, cut_off_bytes: 0, .. }, _)) => {
-                let recovered = RecoveredLog { hard_state, log, committed, cut_off_bytes: 0 };
-                Ok((read_only(recovered, index), Some(LogLoss::Tail { committed })))
-            }
-            _ => Err(damage),
-        }
+        // If the segments alone form an intact log, the only problem is that it was once longer.
+        let (recovery, _) =
+            recovery::scan_without_end(files, storage_id, synced).map_err(|_| damage)?;
+        let Recovery { hard_state, log, index, cut_off_bytes, .. } = recovery;
+        let recovered = RecoveredLog { hard_state, log, committed, cut_off_bytes };
+        Ok((read_only(recovered, index), Some(LogLoss::Tail { committed })))
     }
 
     fn salvage(
@@ -178,7 +175,14 @@ impl LogFactory for SegmentLogFactory {
     }
 
     fn forget_lost_tail(&self, directory: &LogDirectory) -> Result<(), StorageError> {
-        ProgressFile::remove(&*directory.files)
+        let files = &*directory.files;
+        let storage_id = directory.id.storage_id;
+        let synced = ProgressFile::open(files, storage_id)?.current().synced;
+        let (_, leftovers) = recovery::scan_without_end(files, storage_id, synced)?;
+        for segment in leftovers.into_iter().rev() {
+            recovery::remove_segment(files, Some(segment))?;
+        }
+        ProgressFile::remove(files)
     }
 }
 

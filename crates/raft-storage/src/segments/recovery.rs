@@ -93,6 +93,34 @@ pub(super) fn scan(
     scan_segments(files, open_all(files)?, storage_id, synced)
 }
 
+/// Like [`scan`], for a log that has lost its end. Also returns the segments that it has left out.
+///
+/// A copy of a log that is written over the original leaves the original's later segments in place,
+/// behind a gap. The copy's `progress` file has never heard of them, so they begin after `synced`.
+pub(super) fn scan_without_end(
+    files: &dyn Files,
+    storage_id: u64,
+    synced: u64,
+) -> Result<(Recovery, Vec<SegmentName>), StorageError> {
+    let mut segments = open_all(files)?;
+    let error = match scan_segments(files, segments.clone(), storage_id, 0) {
+        Ok((recovered, _)) => return Ok((recovered, Vec::new())),
+        Err(error) => error,
+    };
+
+    let known = segments.partition_point(|segment| segment.name.first_seq <= synced);
+    let later = segments.split_off(known);
+    // The segment of another log is no leftover of this one.
+    for segment in &later {
+        let _ = segment.header(storage_id)?;
+    }
+    if later.is_empty() || segments.is_empty() {
+        return Err(error);
+    }
+    let (recovered, _) = scan_segments(files, segments, storage_id, 0).map_err(|_| error)?;
+    Ok((recovered, later.iter().map(|segment| segment.name).collect()))
+}
+
 /// Like [`scan`], but leaves out a damaged segment that the log no longer needs.
 fn scan_without_purged_damage(
     files: &dyn Files,
@@ -321,7 +349,10 @@ fn rewrite(segment: &SegmentFile, offset: u64, length: u64) -> Result<(), Storag
 
 /// Removes `segment`, if it is given. The directory is synced in either case, because the previous
 /// process may have been killed before it synced the directory.
-fn remove_segment(files: &dyn Files, segment: Option<SegmentName>) -> Result<(), StorageError> {
+pub(super) fn remove_segment(
+    files: &dyn Files,
+    segment: Option<SegmentName>,
+) -> Result<(), StorageError> {
     if let Some(name) = segment {
         let file = name.file_name();
         files

@@ -90,6 +90,7 @@ pub struct SimCounters {
 /// before that process started. An operation fails if its process has since been restarted.
 #[derive(Clone, Debug)]
 pub(super) struct SimDisk {
+    seed: u64,
     random: Random,
     inodes: BTreeMap<u64, Inode>,
     next_inode: u64,
@@ -123,6 +124,7 @@ enum OperationKind {
 impl SimDisk {
     pub(super) fn new(seed: u64) -> SimDisk {
         SimDisk {
+            seed,
             random: Random::new(seed),
             inodes: BTreeMap::from([(ROOT, Inode::Directory(DirectoryInode::default()))]),
             next_inode: ROOT + 1,
@@ -406,6 +408,11 @@ impl SimDisk {
 
         into.copy_from_slice(&rest[..into.len()]);
         Ok(())
+    }
+
+    /// A number that stands for the birth time of a file. A fork of the disk has the same numbers.
+    pub(super) fn birth(&mut self, incarnation: u64, path: &str) -> io::Result<u64> {
+        Ok(self.seed.wrapping_add(self.find_for(incarnation, path)?))
     }
 
     pub(super) fn length(&mut self, incarnation: u64, inode: u64) -> io::Result<u64> {

@@ -14,9 +14,10 @@ use std::fmt;
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, UNIX_EPOCH};
 
 use super::sim_disk::{Failure, Outage, SimCounters, SimDisk, Tampering};
-use crate::files::{DiskSpace, File, FileStatus, Files, Lock};
+use crate::files::{DiskSpace, File, FileStatus, FileTimes, Files, Lock};
 
 /// One process's view of a simulated disk. Clones share the disk.
 #[derive(Clone)]
@@ -214,6 +215,11 @@ impl Files for SimFiles {
 
     fn disk_space(&self, _name: &str) -> io::Result<Option<DiskSpace>> {
         Ok(self.disk().space())
+    }
+
+    fn times(&self, name: &str) -> io::Result<FileTimes> {
+        let birth = self.disk().birth(self.incarnation, &self.path(name))?;
+        Ok(FileTimes { created: Some(UNIX_EPOCH + Duration::from_nanos(birth)), modified: None })
     }
 
     fn sync_dir(&self, name: &str) -> io::Result<()> {

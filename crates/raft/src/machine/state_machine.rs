@@ -282,8 +282,8 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
         Ok(None)
     }
 
-    /// Syncs all applied batches to disk. It is called after each snapshot, at least once for every
-    /// 512 MiB of log, and when the node stops.
+    /// Syncs all applied batches to disk. It is called about every ten seconds while the state
+    /// changes, after each snapshot, at least once for every 512 MiB of log, and when the node stops.
     ///
     /// The default does nothing, which is safe: if a power failure leaves the state older than the
     /// newest snapshot, the next start restores that snapshot. Implement this method to avoid that

@@ -522,6 +522,7 @@ impl From<NodeStartError> for Exit {
             StartError::Dismissed { .. } => ComplaintKind::Dismissed,
             StartError::NotForced(_) => ComplaintKind::NotForced,
             StartError::Storage(StorageError::Corrupt { .. } | StorageError::Missing { .. })
+            | StartError::LostTail { .. }
             | StartError::Open(OpenError::Restore(_)) => ComplaintKind::Corrupt,
             StartError::Config(_) | StartError::Join(_) => ComplaintKind::Other,
             error if error.needs_operator() => ComplaintKind::Other,

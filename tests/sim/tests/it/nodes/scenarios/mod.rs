@@ -9,6 +9,7 @@ mod read_replicas;
 mod rejoins;
 mod repairs;
 mod restores;
+mod rollbacks;
 mod safeguards;
 
 use std::rc::Rc;
