@@ -16,6 +16,7 @@ use tokio::time::timeout;
 use super::copies::{LiveCopy, file_names};
 use super::faults::Fault;
 use super::history::{HistoryId, Origin};
+use super::lost_files::lose_file;
 use super::machine::{Machine, Settings, Standing};
 use super::operator::{Operator, RECOVERY_TIMEOUT, Style, url};
 use super::process::Backup;
@@ -58,10 +59,13 @@ pub(super) enum Mistake {
     RollBackAll,
     /// Copies the files of the only member while it runs, and later starts it from that copy.
     StartFromLiveCopy,
+    /// Runs a program that deletes one file of some members, or rolls it back.
+    LoseFile,
 }
 
 impl Mistake {
-    pub(crate) const OF_A_CLUSTER: [Mistake; 14] = [
+    pub(crate) const OF_A_CLUSTER: [Mistake; 15] = [
+        Mistake::LoseFile,
         Mistake::RollBackAll,
         Mistake::Rot,
         Mistake::DamageStates,
@@ -77,14 +81,18 @@ impl Mistake {
         Mistake::Misdirect,
         Mistake::RestoreVolumes,
     ];
-    pub(crate) const OF_A_SOLE_MEMBER: [Mistake; 2] =
-        [Mistake::RollBackAll, Mistake::StartFromLiveCopy];
+    pub(crate) const OF_A_SOLE_MEMBER: [Mistake; 3] =
+        [Mistake::LoseFile, Mistake::RollBackAll, Mistake::StartFromLiveCopy];
 
     /// In how many of a hundred runs the operator makes this mistake. Those that can lose data are
     /// in most.
     pub(crate) fn percent_of_runs(self) -> u64 {
         match self {
-            Mistake::Wipe | Mistake::RollBack | Mistake::Force | Mistake::StartFromLiveCopy => 70,
+            Mistake::Wipe
+            | Mistake::RollBack
+            | Mistake::Force
+            | Mistake::StartFromLiveCopy
+            | Mistake::LoseFile => 70,
             _ => 35,
         }
     }
@@ -182,6 +190,7 @@ impl<'a> CarelessOperator<'a> {
                 self.copies.clear();
                 self.operator.roll_back_all().await;
             }
+            Mistake::LoseFile => lose_file(self.operator, target).await,
             Mistake::StartFromLiveCopy => self.start_from_live_copy(target).await,
         }
     }
@@ -272,6 +281,11 @@ impl<'a> CarelessOperator<'a> {
             world.trace(machine.id, "damage", format!("its state, for {damage:?}"));
             machine.allow_repair();
             machine.damage_state(damage);
+            if world.percent(30) {
+                world.count("failing calls");
+                let calls = machine.disk.borrow().counters().calls;
+                machine.fail_call_at(calls + 1 + world.below(300));
+            }
         }
 
         for _ in 0..world.below(4) {

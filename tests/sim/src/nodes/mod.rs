@@ -12,7 +12,7 @@
 //! |---|---|
 //! | `process`, `machine`, `state` | one run of a real node; its disk, settings and supervisor; its store |
 //! | `clients`, `leases` | writes, reads, watches and users; leases and a lock |
-//! | `faults`, `mistakes`, `copies`, `operator` | what goes wrong, and the repairs that the errors ask for |
+//! | `faults`, `mistakes`, `copies`, `lost_files`, `operator` | what goes wrong, and the repairs that the errors ask for |
 //! | `sickness` | the check that a majority serves while the other members are sick |
 //! | `repairs` | the check that a repair ends |
 //! | `history` | the checks of [`property`] |
@@ -29,6 +29,7 @@ mod copies;
 pub mod faults;
 pub mod history;
 pub mod leases;
+mod lost_files;
 pub mod machine;
 mod mistakes;
 pub mod operator;
