@@ -26,7 +26,16 @@ use crate::quota::{Quota, QuotaBudget};
 /// or for revoking the largest lease.
 pub(crate) fn space_needs(store: &dyn StateStore, reader: &KvReader) -> SpaceNeeds {
     let needs = store.space_needs();
-    SpaceNeeds { headroom_bytes: needs.headroom_bytes + reader.view().cleanup_bytes(), ..needs }
+    let view = reader.view();
+    let cleanup_bytes = view.cleanup_bytes();
+    // Deletes get half of the space beyond `reclaim_bytes`, and the cleanup must fit into that half.
+    let for_cleanup = needs.reclaim_bytes + 2 * cleanup_bytes;
+    SpaceNeeds {
+        headroom_bytes: for_cleanup.max(needs.headroom_bytes + cleanup_bytes),
+        // No space is freed until the history is compacted, so deletes must leave room for that.
+        reclaim_bytes: needs.reclaim_bytes + view.history_compaction_bytes(),
+        ..needs
+    }
 }
 
 /// A limit at which puts are rejected, and how far a node is from it.

@@ -13,7 +13,7 @@ use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{RawStateMachine, StateStore, StorageError};
 
 use crate::background::corruption::{InconsistencyError, find_inconsistency};
-use crate::background::space::{defragment_when_low_on_disk, keep_limits};
+use crate::background::space::{keep_limits, reclaim_space};
 use crate::background::{compact_automatically, publish};
 use crate::bump::PendingBump;
 use crate::client::{Backend, BackendConfig, PublishedMembers};
@@ -238,7 +238,7 @@ fn spawn_jobs(backend: &Backend, reader: KvReader, name: String, config: KvConfi
         runtime.spawn(compact_automatically(backend.clone(), reader, setting));
     }
     runtime.spawn(keep_limits(backend.clone()));
-    runtime.spawn(defragment_when_low_on_disk(backend.clone()));
+    runtime.spawn(reclaim_space(backend.clone()));
     if !runtime.environment().is_simulated() {
         runtime.spawn(backend.clone().sample_metrics_regularly());
     }

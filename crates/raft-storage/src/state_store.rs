@@ -206,8 +206,32 @@ pub trait StateStore: Send + Sync {
     /// # Errors
     ///
     /// [`StorageError::Io`] if an I/O operation fails. The caller may retry, unless the error
-    /// reports corruption.
+    /// reports corruption. [`StorageError::Rejected`] after all other steps, if
+    /// [damage](StateStore::suspect_damage) keeps a whole keyspace from being compacted.
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError>;
+
+    /// Tells the store whether its files may be damaged. A compaction that met the damage would make
+    /// the store fail, so none runs until [`StateStore::compact_around_damage`] or
+    /// [`StateStore::reclaim`] has found the damaged files. This takes effect with the next call of
+    /// [`StateStore::keep_compactions_within`]. The default does nothing.
+    fn suspect_damage(&self, _is_suspect: bool) {}
+
+    /// Does the background compactions that the store cannot do by itself while
+    /// [damage is suspected](StateStore::suspect_damage). Call this regularly during that time. The
+    /// first call reads all files. `has_room` is used as by [`StateStore::reclaim`]. The default does
+    /// nothing.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Rejected`] if the damage keeps a whole keyspace from being compacted, and
+    /// otherwise those of [`StateStore::reclaim`].
+    fn compact_around_damage(
+        &self,
+        has_room: &mut dyn FnMut(u64) -> bool,
+    ) -> Result<(), StorageError> {
+        let _ = has_room;
+        Ok(())
+    }
 
     /// Verifies the metadata of the state, and returns its files so that the background check for
     /// corruption (the *scrub*) can verify their contents. The default returns no files.
@@ -220,8 +244,9 @@ pub trait StateStore: Send + Sync {
     }
 
     /// Sets the function to call whenever the store or one of its views finds a damaged file. The
-    /// operation that found the damage still returns its error. The default never calls the
-    /// function.
+    /// operation that found the damage still returns its error, and the store
+    /// [suspects damage](StateStore::suspect_damage) until it is told otherwise. The default never
+    /// calls the function.
     fn observe_damage(&self, _observer: DamageObserver) {}
 
     /// The size of the state's files, or its estimated size if it is in memory, in bytes. It does

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_storage::StorageError;
+use balsa_raft_storage::{StateStore, StorageError};
 
 use super::{Backend, Maintenance};
 use crate::error::Error;
@@ -20,6 +20,9 @@ const MAX_KEPT_BYTES: u64 = 1 << 30;
 /// anyway, and some of the space is freed later.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The callback with which the store asks for disk space; see [`StateStore::reclaim`].
+type HasRoom<'a> = dyn FnMut(u64) -> bool + 'a;
 
 impl Maintenance<'_> {
     /// Frees the disk space that this node's state uses for overwritten, deleted and compacted
@@ -39,23 +42,51 @@ impl Maintenance<'_> {
     /// [`Error::Stopped`] if the node stops.
     pub async fn defragment(self) -> Result<(), Error> {
         self.backend.authorize_root("").await?;
-        let lock = Arc::clone(&self.backend.inner.defragmenting).lock_owned().await;
-        let backend = self.backend.clone();
-        let defragment = async move {
-            let _lock = lock;
-            backend.defragment_state().await
-        };
-        self.backend.inner.runtime.spawn(defragment).await.unwrap_or(Err(Error::Stopped))
+        self.backend.defragment(Initiator::Operator).await
     }
 }
 
+/// Who has asked to free space.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Initiator {
+    /// The log is purged as far as possible.
+    Operator,
+    /// The log is kept for lagging members, unless this member needs the space.
+    Member,
+}
+
 impl Backend {
-    async fn defragment_state(&self) -> Result<(), Error> {
+    /// Defragments the state on the member's own initiative.
+    pub(crate) async fn defragment_automatically(&self) -> Result<(), Error> {
+        self.defragment(Initiator::Member).await
+    }
+
+    /// See [`StateStore::compact_around_damage`].
+    pub(crate) async fn compact_around_damage(&self) -> Result<(), Error> {
+        self.compact_store(Initiator::Member, |store, has_room| {
+            store.compact_around_damage(has_room)
+        })
+        .await
+    }
+
+    async fn defragment(&self, initiator: Initiator) -> Result<(), Error> {
+        let lock = Arc::clone(&self.inner.defragmenting).lock_owned().await;
+        let backend = self.clone();
+        let defragment = async move {
+            let _lock = lock;
+            backend.defragment_state(initiator).await
+        };
+        self.inner.runtime.spawn(defragment).await.unwrap_or(Err(Error::Stopped))
+    }
+
+    async fn defragment_state(&self, initiator: Initiator) -> Result<(), Error> {
         let inner = &self.inner;
-        // Do not rewrite a damaged state: a RocksDB compaction that reads a damaged block would
-        // stop the node.
-        if let Some(what) = inner.replica.damage() {
-            let why = format!("a damaged state cannot be defragmented: {what}");
+        // The store avoids its damaged files only while the state is suspect. A damaged snapshot
+        // may share them, and its repair first finds that out.
+        if let Some(what) = inner.replica.damage()
+            && !inner.replica.is_state_suspect()
+        {
+            let why = format!("it cannot be defragmented until this damage is repaired: {what}");
             return Err(StorageError::Rejected { directory: "the state".to_owned(), why }.into());
         }
 
@@ -68,20 +99,10 @@ impl Backend {
         self.wait_until(|| inner.reader.view().is_compaction_finished()).await;
 
         let before_bytes = inner.store.size_bytes();
-        let mut free_before = self.free_for_compactions().await;
-
-        // The store calls `has_room` before it rewrites each part. An in-memory store never calls
-        // it, so `block_on` cannot block a simulation.
-        let backend = self.clone();
-        #[expect(clippy::disallowed_methods, reason = "see above")]
-        let reclaim = move || {
-            let runtime = backend.inner.runtime.tokio();
-            let mut has_room = |bytes| runtime.block_on(backend.has_room(bytes, &mut free_before));
-            backend.inner.store.reclaim(&mut has_room)
-        };
-        let done = inner.runtime.spawn_blocking(reclaim).await.map_err(|_| Error::Stopped)??;
-
-        self.renew_snapshot().await;
+        let done = self.compact_store(initiator, |store, has_room| store.reclaim(has_room)).await;
+        // Even a compaction that has failed may have replaced files.
+        self.renew_snapshot(initiator).await;
+        let done = done?;
 
         // Check the disk, so that puts are accepted again before this returns.
         inner.replica.check_space().await;
@@ -97,6 +118,32 @@ impl Backend {
         }
     }
 
+    /// Runs a compaction of the store, and passes it the callback that asks for disk space.
+    async fn compact_store<T: Send + 'static>(
+        &self,
+        initiator: Initiator,
+        compact: fn(&dyn StateStore, &mut HasRoom<'_>) -> Result<T, StorageError>,
+    ) -> Result<T, Error> {
+        let backend = self.clone();
+        // An in-memory store never calls `has_room`, so `block_on` cannot block a simulation.
+        #[expect(clippy::disallowed_methods, reason = "see above")]
+        let run = move || {
+            let inner = &backend.inner;
+            let runtime = inner.runtime.tokio();
+            let mut free_before = inner.replica.space().spare_bytes.unwrap_or(u64::MAX);
+            compact(&*inner.store, &mut |bytes| {
+                let has_room =
+                    runtime.block_on(backend.has_room(bytes, &mut free_before, initiator));
+                // The store may not have heard of the latest finding yet.
+                if inner.replica.is_state_suspect() {
+                    inner.store.suspect_damage(true);
+                }
+                has_room
+            })
+        };
+        Ok(self.inner.runtime.spawn_blocking(run).await.map_err(|_| Error::Stopped)??)
+    }
+
     /// Whether the disk has `bytes` of free space for the next step of a defragmentation.
     ///
     /// If space is short, or the current snapshot pins too many old files, this first takes a new
@@ -105,13 +152,13 @@ impl Backend {
     /// The size of the pinned files is estimated from how far the free space has dropped below
     /// `free_before`. The caller sets `free_before` to the free space at the start of the
     /// defragmentation, and this function resets it after each snapshot.
-    async fn has_room(&self, bytes: u64, free_before: &mut u64) -> bool {
+    async fn has_room(&self, bytes: u64, free_before: &mut u64, initiator: Initiator) -> bool {
         let free = self.free_for_compactions().await;
         // A member that is low on disk releases pinned files at once. Otherwise they would use up
         // the space that is reserved for deletes.
         let max_kept = if self.inner.replica.space().needs_space() { 0 } else { MAX_KEPT_BYTES };
         if free < bytes || free.saturating_add(max_kept) < *free_before {
-            self.renew_snapshot().await;
+            self.renew_snapshot(initiator).await;
             *free_before = self.free_for_compactions().await;
         }
         !self.inner.replica.has_ended() && self.free_for_compactions().await >= bytes
@@ -124,12 +171,14 @@ impl Backend {
 
     /// Takes a new snapshot and waits until it is complete. This releases the obsolete files that
     /// the previous snapshot pinned.
-    async fn renew_snapshot(&self) {
-        if !self.inner.replica.space().has_room_for_flush() {
+    async fn renew_snapshot(&self, initiator: Initiator) {
+        let space = self.inner.replica.space();
+        if !space.has_room_for_flush() {
             return;
         }
 
-        self.inner.replica.workers.reclaim_space(true);
+        let purges_all = initiator == Initiator::Operator || space.needs_space();
+        self.inner.replica.workers.reclaim_space(purges_all);
         self.wait_until(|| !self.inner.replica.workers.is_reclaiming_space()).await;
     }
 

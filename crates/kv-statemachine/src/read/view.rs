@@ -186,10 +186,14 @@ impl KvView {
     pub fn cleanup_bytes(&self) -> u64 {
         let lease = leases::largest_bytes(self.view.as_ref()).unwrap_or(MAX_TOUCHED_BYTES);
         let deletion = written_by_delete(lease, 0).max(SMALL_DELETION_BYTES);
+        deletion.min(self.full_deletion_bytes()) + self.history_compaction_bytes()
+    }
+
+    /// An upper bound on the bytes that compacting the history would write to disk. This is cheap.
+    pub fn history_compaction_bytes(&self) -> u64 {
         // The compaction removes the `marks` rows of earlier deletes, and writes a tombstone that
         // repeats the key of each.
-        deletion.min(self.full_deletion_bytes())
-            + self.applied.totals.of(MARKS).min(MAX_TOUCHED_BYTES)
+        self.applied.totals.of(MARKS).min(MAX_TOUCHED_BYTES)
     }
 
     fn range_bytes(&self, range: &KeyRange, limit: u64) -> u64 {

@@ -279,7 +279,7 @@ async fn puts_are_rejected_when_the_state_reaches_its_quota() {
     node.stop().await.expect("stop the node");
 }
 
-/// A damaged member pauses its storage compactions, so its files keep growing.
+/// The files of a member keep growing if it cannot compact them.
 #[tokio::test(flavor = "multi_thread")]
 async fn garbage_in_the_files_of_a_follower_stops_no_puts() {
     let mut store = StallingStore::new();

@@ -140,7 +140,9 @@ impl Disk {
             let mut headroom = 0;
             if reserve > 0 && STATE_DIRECTORIES.contains(&directory) {
                 headroom = needs.headroom_bytes;
-                let spare = disk.free_bytes.saturating_sub(reserve / 2);
+                // Half of the reserve stays free for the log. On a fuller disk, the state may still
+                // use half of what is left, or it could never again free any space.
+                let spare = disk.free_bytes - reserve.min(disk.free_bytes) / 2;
                 report.spare_bytes = Some(spare.min(report.spare_bytes.unwrap_or(u64::MAX)));
             }
 
@@ -280,7 +282,7 @@ mod tests {
                 (is_low_on_disk, ballast),
                 "{report:?}"
             );
-            assert_eq!(report.spare_bytes, Some(free.saturating_sub(500)));
+            assert_eq!(report.spare_bytes, Some(free - 500.min(free / 2)));
             assert_eq!(report.remaining_bytes(), Some(free.saturating_sub(6000)));
         }
     }

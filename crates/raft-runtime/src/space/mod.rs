@@ -146,10 +146,13 @@ impl SpaceReport {
     /// How much commands may add to the state while still leaving enough space to reclaim deleted
     /// data.
     ///
+    /// Whatever a command writes must be rewritten too, so commands get only half of the space that
+    /// reclaiming does not need yet.
+    ///
     /// Each member computes and reports this amount for itself, because files and write buffers
     /// differ between members.
     pub(crate) fn spare_bytes_for_commands(&self) -> Option<u64> {
-        self.spare_bytes.map(|bytes| bytes.saturating_sub(self.reclaim_bytes))
+        self.spare_bytes.map(|bytes| bytes.saturating_sub(self.reclaim_bytes) / 2)
     }
 
     /// Whether the node can afford to retain snapshots and log entries that only read replicas

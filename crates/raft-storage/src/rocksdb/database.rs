@@ -9,16 +9,19 @@ use balsa_panics::lock;
 use bytes::Bytes;
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DBWithThreadMode, ErrorKind, FlushOptions, IteratorMode,
-    Options, Range, ReadOptions, ReadTier, SingleThreaded, SnapshotWithThreadMode,
+    LiveFile, Options, Range, ReadOptions, ReadTier, SingleThreaded, SnapshotWithThreadMode,
     WaitForCompactOptions, WriteBatch, WriteOptions,
 };
 use self_cell::self_cell;
 
+use super::automatic::Modes;
+use super::damage::{Damage, name_of};
 use super::directory::Directory;
 use super::long_keys::{self, KeyScan, LongWrites};
 use super::manifest::Manifest;
 use super::memtable_bytes_of;
 use super::options::StoreOptions;
+use super::space::CompactionNeeds;
 use crate::error::StorageError;
 use crate::files::bad_sectors::find_bad_sector;
 use crate::files::{ChecksummedFile, Files, OsFiles};
@@ -44,8 +47,10 @@ pub(super) struct Database {
     rocks: RocksHandle,
     pub(super) names: Arc<Vec<String>>,
     pub(super) setup: StoreOptions,
-    /// Whether automatic compactions are enabled.
-    pub(super) compactions_allowed: Mutex<bool>,
+    pub(super) modes: Mutex<Modes>,
+    pub(super) damage: Mutex<Damage>,
+    /// The last result of [`Database::compaction_needs`].
+    pub(super) compaction_needs: Mutex<Option<Arc<CompactionNeeds>>>,
     /// Declared after `rocks`, so that the database is closed before the directory is removed.
     directory: Directory,
 }
@@ -112,7 +117,9 @@ impl Database {
             rocks,
             names: names.clone(),
             setup: setup.clone(),
-            compactions_allowed: Mutex::new(setup.compactions_at_start()),
+            modes: Mutex::new(Modes::new(family_names(names), setup)),
+            damage: Mutex::new(Damage::None),
+            compaction_needs: Mutex::new(None),
             directory,
         }
     }
@@ -136,12 +143,14 @@ impl Database {
     /// The observer is not notified for a database that a repair has already replaced. An old view
     /// may still read such a database, but its errors say nothing about the current one.
     fn failed(&self, operation: &'static str, error: &rocksdb::Error) -> StorageError {
+        let message = error.as_ref();
         let error = failed(operation, self.directory(), error);
         if error.is_damage()
             && !self.directory.is_temporary()
             && let Some(observer) = &*lock(&self.setup.damage_observer)
         {
             observer(&error);
+            self.avoid_file_in(message);
         }
         error
     }
@@ -151,32 +160,63 @@ impl Database {
     pub(super) fn checksummed_tables(&self) -> Result<Vec<ChecksummedFile>, StorageError> {
         let live = self.files()?;
         let manifest = Manifest::read(self.directory())?;
+        let tables = live.iter().map(|table| self.checksummed_table(table, &manifest));
+        tables.filter_map(Result::transpose).collect()
+    }
+
+    /// Checks one SST file as [`Database::checksummed_tables`] does. `None` if it has no checksum,
+    /// or is no longer in use.
+    pub(super) fn checksummed_table(
+        &self,
+        table: &LiveFile,
+        manifest: &Manifest,
+    ) -> Result<Option<ChecksummedFile>, StorageError> {
         let files: Arc<dyn Files> = Arc::new(OsFiles::at(self.directory()));
-
-        let mut tables = Vec::new();
-        for table in live {
-            let name = table.name.trim_start_matches('/').to_owned();
-            let length = table.size as u64;
-            let path = self.directory().join(&name);
-            let error = match path.metadata() {
-                Err(error) => StorageError::unreadable(files.describe(&name), error),
-                Ok(found) if found.len() != length => corrupt(&path, "its length has changed"),
-                Ok(_) if manifest.lacks(&name) => corrupt(&path, "the manifest does not list it"),
-                Ok(_) => {
-                    if let Some(checksum) = manifest.checksum(&name) {
-                        let files = Arc::clone(&files);
-                        tables.push(ChecksummedFile { files, name, length, checksum });
-                    }
-                    continue;
-                }
-            };
-
-            // A compaction may have replaced the table meanwhile.
-            if self.files()?.iter().any(|current| current.name == table.name) {
-                return Err(error);
+        let name = name_of(table).to_owned();
+        let length = table.size as u64;
+        let path = self.directory().join(&name);
+        let error = match path.metadata() {
+            Err(error) => StorageError::unreadable(files.describe(&name), error),
+            Ok(found) if found.len() != length => corrupt(&path, "its length has changed"),
+            Ok(_) if manifest.lacks(&name) => corrupt(&path, "the manifest does not list it"),
+            Ok(_) => {
+                let checksum = manifest.checksum(&name);
+                return Ok(checksum.map(|checksum| ChecksummedFile {
+                    files,
+                    name,
+                    length,
+                    checksum,
+                }));
             }
-        }
-        Ok(tables)
+        };
+
+        // A compaction may have replaced the table meanwhile.
+        let is_live = self.files()?.iter().any(|current| current.name == table.name);
+        if is_live { Err(error) } else { Ok(None) }
+    }
+
+    /// The live SST files.
+    pub(super) fn files(&self) -> Result<Vec<LiveFile>, StorageError> {
+        let failed = |error| failed("list the files of", self.directory(), &error);
+        self.rocks.live_files().map_err(failed)
+    }
+
+    /// The live SST files of one column family.
+    pub(super) fn files_of(&self, name: &str) -> Result<Vec<LiveFile>, StorageError> {
+        let mut files = self.files()?;
+        files.retain(|file| file.column_family_name == name);
+        Ok(files)
+    }
+
+    /// The column family with one of the [names](Database::family_names).
+    pub(super) fn family_named(&self, name: &str) -> &ColumnFamily {
+        self.rocks.cf_handle(name).expect("all column families are opened")
+    }
+
+    /// Identifies the column family with one of the [names](Database::family_names).
+    pub(super) fn family_id(&self, name: &str) -> Family {
+        let number = self.names.iter().position(|keyspace| keyspace == name);
+        number.map_or(Family::Tails, |number| Family::Keyspace(Keyspace(number as u8)))
     }
 
     /// The column family of a keyspace.
@@ -193,7 +233,7 @@ impl Database {
     fn handle(&self, family: Family) -> Result<&ColumnFamily, StorageError> {
         match family {
             Family::Keyspace(keyspace) => self.family(keyspace),
-            Family::Tails => Ok(self.rocks.cf_handle(TAILS_FAMILY).expect("it is always opened")),
+            Family::Tails => Ok(self.family_named(TAILS_FAMILY)),
         }
     }
 
@@ -324,9 +364,24 @@ impl Database {
         family.map_or(Ok(0), |family| self.property_of(family, property))
     }
 
+    /// A property of one column family that is not an integer.
+    pub(super) fn text_property(
+        &self,
+        name: &str,
+        property: &str,
+    ) -> Result<Option<String>, StorageError> {
+        let text = self.rocks.property_value_cf(self.family_named(name), property);
+        text.map_err(|error| failed("query", self.directory(), &error))
+    }
+
+    /// The level into which level 0 of a column family is merged.
+    pub(super) fn base_level(&self, name: &str) -> Result<i32, StorageError> {
+        Ok(self.property(name, "rocksdb.base-level")? as i32)
+    }
+
     fn property_of(&self, family: &ColumnFamily, property: &str) -> Result<u64, StorageError> {
         let value = self.rocks.property_int_value_cf(family, property);
-        let value = value.map_err(|error| self.failed("query", &error))?;
+        let value = value.map_err(|error| failed("query", self.directory(), &error))?;
         value.ok_or_else(|| {
             invalid_input("query", self.directory(), format!("it has no property {property}"))
         })
@@ -339,8 +394,12 @@ impl Database {
 
     /// The names of all column families, including the default one.
     pub(super) fn family_names(&self) -> impl Iterator<Item = &str> {
-        self.names.iter().map(String::as_str).chain([TAILS_FAMILY])
+        family_names(&self.names)
     }
+}
+
+fn family_names(keyspaces: &[String]) -> impl Iterator<Item = &str> {
+    keyspaces.iter().map(String::as_str).chain([TAILS_FAMILY])
 }
 
 fn descriptors(names: &[String], setup: &StoreOptions) -> Vec<ColumnFamilyDescriptor> {

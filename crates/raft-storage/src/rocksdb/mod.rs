@@ -39,13 +39,16 @@
 //!
 //! **Corruption** is reported as [`StorageError::Corrupt`]. Opening the database detects missing
 //! files and wrong lengths. Each block is verified when it is read, and each SST file when it is
-//! added to a snapshot (see the `manifest` module).
+//! added to a snapshot (see the `manifest` module). The `damage` module keeps compactions away from
+//! damaged files.
 //!
 //! After a failed write, the store rejects all further writes. If the write failed because of
 //! corruption, the store still accepts an install, which replaces the corrupt data.
 
+mod automatic;
 mod checkpoint;
 mod compaction;
+mod damage;
 mod database;
 mod directory;
 mod install;
@@ -54,7 +57,9 @@ mod long_keys;
 mod manifest;
 mod options;
 mod pointer;
+mod space;
 mod stopped;
+mod usage;
 
 use std::fmt;
 use std::fs;
@@ -67,7 +72,7 @@ use balsa_raft_core::{NodeId, Random};
 use bytes::Bytes;
 
 use self::checkpoint::{CaptureMethod, PinnedState, RocksCheckpoint};
-use self::compaction::compact;
+use self::compaction::ManualCompaction;
 use self::database::{Database, RocksView, TAILS_FAMILY, corrupt};
 use self::directory::{Directory, failed};
 use self::options::{MAX_TOMBSTONES, MIN_TOMBSTONES, StoreOptions};
@@ -325,7 +330,7 @@ impl RocksState {
     fn flush_tombstones(&self, writer: &mut Writer) -> Result<(), StorageError> {
         // Postpone a purge while compactions are paused for lack of disk space. The flush alone
         // would remove no tombstones, and could fill the disk.
-        let is_purging = writer.is_purge_due && *lock(&self.database().compactions_allowed);
+        let is_purging = writer.is_purge_due && !self.database().has_paused_compactions();
         if !is_purging && writer.tombstones < MAX_TOMBSTONES {
             return Ok(());
         }
@@ -381,6 +386,33 @@ impl RocksState {
             }
         }
         Ok(())
+    }
+
+    /// Runs a manual compaction, and returns whether it has finished. It stops, and counts as
+    /// finished, if a snapshot replaces the database.
+    fn compact_manually(
+        &self,
+        has_room: &mut dyn FnMut(u64) -> bool,
+        run: impl FnOnce(ManualCompaction<'_>) -> Result<bool, StorageError>,
+    ) -> Result<bool, StorageError> {
+        let _lock = lock(&self.compaction_lock);
+        let guard = {
+            let mut writer = self.writer()?;
+            writer.capture_pin();
+            writer.is_compacting = true;
+            CompactionGuard { writer: &self.writer, database: self.database() }
+        };
+        let database = &guard.database;
+        database.set_compacting(true);
+        database.update_modes()?;
+
+        let mut has_room = |bytes| self.is_current(database) && has_room(bytes);
+        let is_done = run(ManualCompaction::new(database, &mut has_room)?)?;
+        Ok(is_done || !self.is_current(database))
+    }
+
+    fn is_current(&self, database: &Arc<Database>) -> bool {
+        Arc::ptr_eq(database, &self.database())
     }
 
     fn next_number(&self) -> u64 {
@@ -510,17 +542,25 @@ impl StateStore for RocksState {
     }
 
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError> {
-        let _lock = lock(&self.compaction_lock);
-        let (database, _guard) = {
-            let mut writer = self.writer()?;
-            writer.capture_pin();
-            writer.is_compacting = true;
-            (self.database(), CompactionGuard(&self.writer))
-        };
-        // Stop if a snapshot has replaced the database.
-        let is_current = || Arc::ptr_eq(&database, &self.database());
-        compact(&database, &mut |bytes| is_current() && has_room(bytes))
-            .map(|is_done| is_done || !is_current())
+        self.compact_manually(has_room, |compaction| compaction.run())
+    }
+
+    fn suspect_damage(&self, is_suspect: bool) {
+        self.database().suspect_damage(is_suspect);
+    }
+
+    fn compact_around_damage(
+        &self,
+        has_room: &mut dyn FnMut(u64) -> bool,
+    ) -> Result<(), StorageError> {
+        let database = self.database();
+        database.locate_damage(&mut |bytes| self.is_current(&database) && has_room(bytes))?;
+        for name in database.family_names() {
+            if database.is_merge_due(name)? {
+                self.compact_manually(has_room, |mut compaction| compaction.merge_level_0(name))?;
+            }
+        }
+        database.check_detours()
     }
 
     fn checksummed_files(&self) -> Result<Vec<ChecksummedFile>, StorageError> {
@@ -543,15 +583,27 @@ impl StateStore for RocksState {
     }
 
     fn space_needs(&self) -> SpaceNeeds {
-        let flush_bytes = self.database().memtable_bytes().unwrap_or(0);
-        let compaction_bytes = self.database().compaction_headroom().unwrap_or(0);
+        let database = self.database();
+        let flush_bytes = database.memtable_bytes().unwrap_or(0);
+        // The flushed rows are written once more when they are compacted.
+        let compaction_bytes =
+            flush_bytes + database.compaction_needs().map_or(0, |needs| needs.max_bytes());
         let snapshot_bytes = match self.capture_method {
             CaptureMethod::Link => 0,
             CaptureMethod::Copy => self.size_bytes() + flush_bytes,
         };
-        let headroom_bytes = flush_bytes + compaction_bytes + snapshot_bytes;
-        // Reclaiming rewrites one keyspace at a time, so it does not need the whole headroom.
-        SpaceNeeds { flush_bytes, headroom_bytes, reclaim_bytes: headroom_bytes / 2 }
+
+        // A snapshot from the leader has to fit beside the state. Room for it is kept only as far
+        // as the state consists of large rows (docs/adr/0008-degraded-members.md).
+        let appended = database.family_names().filter(|name| self.setup.is_appended(name));
+        let size = |name| database.property(name, "rocksdb.live-sst-files-size").unwrap_or(0);
+        let copy_bytes = appended.map(size).sum::<u64>().min(self.setup.max_copy_bytes());
+
+        SpaceNeeds {
+            flush_bytes,
+            headroom_bytes: flush_bytes + compaction_bytes.max(copy_bytes) + snapshot_bytes,
+            reclaim_bytes: flush_bytes + compaction_bytes + snapshot_bytes / 2,
+        }
     }
 
     fn keep_compactions_within(&self, free_bytes: u64) -> Result<(), StorageError> {
@@ -576,11 +628,15 @@ impl StateStore for RocksState {
 }
 
 /// Clears `is_compacting` when dropped, even if `has_room` panics.
-struct CompactionGuard<'a>(&'a Mutex<Writer>);
+struct CompactionGuard<'a> {
+    writer: &'a Mutex<Writer>,
+    database: Arc<Database>,
+}
 
 impl Drop for CompactionGuard<'_> {
     fn drop(&mut self) {
-        lock(self.0).is_compacting = false;
+        lock(self.writer).is_compacting = false;
+        self.database.set_compacting(false);
     }
 }
 

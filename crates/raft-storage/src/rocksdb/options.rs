@@ -108,12 +108,9 @@ const MAX_MEMTABLES: i32 = 4;
 const LEVEL_MEMTABLES: u64 = 4;
 const COMPACTION_MEMTABLES: u64 = 12;
 
-/// The disk space that is enough for any compaction, as a multiple of the memtable size.
-///
-/// Level 0 has at most 36 files, each the size of a memtable, before RocksDB stops writes. A manual
-/// compaction then passes through six more levels, and writes up to [`COMPACTION_MEMTABLES`] in
-/// each.
-const AMPLE_MEMTABLES: u64 = 36 + 6 * COMPACTION_MEMTABLES;
+/// The limit on the disk space that is kept free for a second copy of the
+/// [appended keyspaces](RocksOptions::appended_keyspaces), as a multiple of the memtable size.
+const COPY_MEMTABLES: u64 = 108;
 
 /// RocksDB asks the kernel to start writing an SST file to disk each time the file has grown by
 /// this many bytes.
@@ -190,14 +187,18 @@ impl StoreOptions {
         COMPACTION_MEMTABLES * self.memtable_size()
     }
 
-    /// The free disk space that suffices even if the maximum number of compactions run at once, in
-    /// bytes.
-    pub(super) fn ample_bytes(&self) -> u64 {
-        AMPLE_MEMTABLES * self.memtable_size() * self.max_parallel_compactions()
+    /// The size up to which the level below level 0 grows, in bytes.
+    pub(super) fn base_level_bytes(&self) -> u64 {
+        LEVEL_MEMTABLES * self.memtable_size()
+    }
+
+    /// See [`COPY_MEMTABLES`].
+    pub(super) fn max_copy_bytes(&self) -> u64 {
+        COPY_MEMTABLES * self.memtable_size()
     }
 
     /// The maximum number of concurrent compactions.
-    fn max_parallel_compactions(&self) -> u64 {
+    pub(super) fn max_parallel_compactions(&self) -> u64 {
         let jobs = u64::from(self.background_jobs());
         jobs - (jobs / 4).max(1)
     }
@@ -280,7 +281,7 @@ impl StoreOptions {
         options.set_write_buffer_size(self.options.write_buffer_bytes);
         options.set_max_write_buffer_number(MAX_MEMTABLES);
         options.set_target_file_size_base(self.memtable_size());
-        options.set_max_bytes_for_level_base(LEVEL_MEMTABLES * self.memtable_size());
+        options.set_max_bytes_for_level_base(self.base_level_bytes());
         options.set_max_compaction_bytes(self.compaction_bytes());
         if is_scanned {
             options.add_compact_on_deletion_collector_factory(

@@ -4,6 +4,8 @@ mod conformance;
 mod faulty_stores;
 mod lost_files;
 #[cfg(feature = "rocksdb")]
+mod rocksdb_compactions;
+#[cfg(feature = "rocksdb")]
 mod rocksdb_corruption;
 #[cfg(feature = "rocksdb")]
 mod rocksdb_log_killed;

@@ -226,7 +226,7 @@ fn the_bytes_in_use_are_those_that_a_compaction_leaves() {
 }
 
 #[test]
-fn compactions_need_the_size_of_a_small_state_and_a_fixed_headroom_for_a_large_one() {
+fn the_headroom_is_the_size_of_a_small_state_of_large_rows_and_fixed_for_a_large_one() {
     let directory = temp_dir();
     let mut config = small();
     config.options.write_buffer_bytes = 64 * 1024;
@@ -235,7 +235,7 @@ fn compactions_need_the_size_of_a_small_state_and_a_fixed_headroom_for_a_large_o
     let grow = |keys: std::ops::Range<u8>| {
         let row = |key| Mutation::Put(Keyspace(1), Bytes::copy_from_slice(&[key]), value.clone());
         store.commit(keys.map(row).collect()).unwrap();
-        store.flush().unwrap();
+        assert!(store.reclaim(&mut |_| true).unwrap());
         let needs = store.space_needs();
         needs.headroom_bytes - needs.flush_bytes
     };
@@ -260,7 +260,7 @@ fn files_are_compacted_only_if_there_is_space() {
         put(&store, 100 - round);
         put(&store, round);
         store.flush().unwrap();
-        store.keep_compactions_within(store.size_bytes() - 1).unwrap();
+        store.keep_compactions_within(64 * 1024).unwrap();
     }
     assert_eq!(tables(), 40, "nothing was compacted");
     store.keep_compactions_within(u64::MAX).unwrap();

@@ -5,6 +5,7 @@
 mod directories;
 mod fills;
 mod quota;
+mod reclaiming;
 mod small;
 mod snapshots;
 

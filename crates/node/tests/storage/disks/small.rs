@@ -103,7 +103,8 @@ impl SmallDisk {
         options.expect("create file")
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    /// The path of a file in the data directory, from outside the namespace.
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         assert!(self.helper.is_started(), "the disk is gone");
         self.directory.join(name)
     }
