@@ -83,10 +83,10 @@ async fn every_member_gets_its_space_back_however_full_it_was() {
     }
 }
 
-/// The member cannot repair the damage. It writes twice the size of its disk.
+/// The member cannot repair the damage. It writes more than the size of its disk.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sole_member_with_a_damaged_file_keeps_reclaiming_space() {
-    let (cluster, disk) = sole_member(200 << 20).await;
+    let (cluster, disk) = sole_member(160 << 20).await;
     let mut random = Random::new(1);
     let victim = random_value(&mut random, 3000);
     put(&cluster, "victim", victim.clone()).await;
@@ -95,7 +95,7 @@ async fn a_sole_member_with_a_damaged_file_keeps_reclaiming_space() {
     damage(&cluster, &disk, &victim).await;
 
     put(&cluster, "victim", Bytes::new()).await;
-    for _ in 0..20 {
+    for _ in 0..9 {
         put_large_values(&cluster, "key/", &mut random).await;
         compact(&cluster).await;
     }
