@@ -289,7 +289,8 @@ impl SegmentLog {
         restore::remove_unfinished(files).map_err(|error| {
             StorageError::io("remove", files.describe(restore::TEMPORARY), error)
         })?;
-        let tracked = segments.iter().zip(last_frames).map(|(file, last)| file.track(files, last));
+        let tracked =
+            segments.iter().zip(last_frames).map(|(file, last)| file.track(files, Some(last)));
         let files = LogFilesWriter::new(&directory, progress, tracked.collect::<Result<_, _>>()?)?;
 
         let committed = committed.clamp(log.base().index, log.last().index);
@@ -507,7 +508,7 @@ impl SegmentLog {
         header.length = length.max(header_length + frame_length + SECTOR).next_multiple_of(SECTOR);
 
         let segment = create_segment(&*self.directory.files, &header)?;
-        let tracked = segment.track(&*self.directory.files, 0)?;
+        let tracked = segment.track(&*self.directory.files, None)?;
         self.files.shared.tracked().data.push(tracked);
         self.index.lock().add_segment(segment.clone());
         self.segments.push(segment);

@@ -35,8 +35,12 @@ impl SegmentLog {
         for (position, original) in lost {
             shared.verify_directory()?;
             let segment = &mut self.segments[position];
-            let copy = copy(files, &*original.file, segment.length, &original.name)
-                .map_err(|error| StorageError::io("restore", segment.path.clone(), error))?;
+            let copy = copy(files, &*original.file, segment.length, &original.name);
+            let copy = copy.map_err(|error| {
+                // Give the space back, in case the disk is full. The next attempt tries this again.
+                let _ = remove_unfinished(files);
+                StorageError::io("restore", segment.path.clone(), error)
+            })?;
             let tracked = original.replaced_by(files, Arc::clone(&copy))?;
             shared.tracked().data[position] = tracked;
             segment.file = copy;

@@ -190,15 +190,15 @@ impl SegmentFile {
         Ok(SegmentFile { name, file, path, length })
     }
 
-    /// Tracks this file, whose last frame or header begins at `last_write`.
+    /// Tracks this file, whose last frame or header begins at `last_write`, unless it is new.
     pub(super) fn track(
         &self,
         files: &dyn Files,
-        last_write: u64,
+        last_write: Option<u64>,
     ) -> Result<TrackedFile, StorageError> {
         let name = self.name.file_name();
         let lengths = self.length..=self.length;
-        TrackedFile::new(files, name, Arc::clone(&self.file), lengths, Some(last_write))
+        TrackedFile::new(files, name, Arc::clone(&self.file), lengths, last_write)
     }
 
     /// Reads the header. The inner error means that the header is unreadable: either the segment's
