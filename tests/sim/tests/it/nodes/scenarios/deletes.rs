@@ -60,7 +60,7 @@ impl Scene<'_> {
             client.put(long_key(number), "").await.expect("put");
             sleep(Duration::from_secs(1)).await;
         }
-        self.keep_free(50 << 20).await;
+        self.keep_free(82 << 20).await;
     }
 
     async fn keep_free(&self, bytes: u64) {
