@@ -96,6 +96,8 @@ async fn run_apart<'a>(scene: &'a Scene<'_>, writes: usize) -> &'a Machine {
     for (number, copy) in (1..).zip(copies) {
         scene.machine(number).replace_disk(world, copy, Some(history));
     }
+    // It connects to the others, so the checks must hold its state against theirs.
+    scene.machine(3).history.set(Some(history));
     scene.start(&[1, 2]);
     for _ in 0..=writes {
         scene.put(1).await;
