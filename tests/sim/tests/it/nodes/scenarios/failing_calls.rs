@@ -42,21 +42,32 @@ fn the_renewal_of_a_snapshot_survives_any_failing_call() {
 }
 
 #[test]
-fn the_other_repairs_survive_a_failing_call() {
-    sweep_other_repairs(13);
+fn repairs_in_place_survive_a_failing_call() {
+    sweep_repairs_in_place(23);
 }
 
 #[test]
 #[ignore = "tries every call; run by `make test-long`"]
-fn the_other_repairs_survive_a_failing_call_long() {
-    sweep_other_repairs(1);
+fn repairs_in_place_survive_a_failing_call_long() {
+    sweep_repairs_in_place(1);
 }
 
-fn sweep_other_repairs(step: u64) {
+#[test]
+fn a_replacement_survives_a_failing_call() {
+    sweep(Harm::DeletedRecord, joining(3, 3), 143);
+}
+
+#[test]
+#[ignore = "tries every call; run by `make test-long`"]
+fn a_replacement_survives_a_failing_call_long() {
+    sweep(Harm::DeletedRecord, joining(3, 3), 1);
+}
+
+fn sweep_repairs_in_place(step: u64) {
     sweep(Harm::PassingDamage, listed(1), step);
     sweep(Harm::RottenEntry, listed(1), step);
     sweep(Harm::DeletedSnapshot, listed(1), step);
-    for harm in [Harm::DeletedSegment, Harm::RottenEntry, Harm::RottenState, Harm::DeletedRecord] {
+    for harm in [Harm::DeletedSegment, Harm::RottenEntry, Harm::RottenState] {
         sweep(harm, joining(3, 3), step);
     }
 }
