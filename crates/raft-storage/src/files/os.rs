@@ -6,8 +6,10 @@
 //! truncates it in small steps. If the process exits, the kernel frees the rest.
 
 use std::collections::VecDeque;
+use std::ffi::OsStr;
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -107,6 +109,22 @@ impl Files for OsFiles {
         let one = fs::metadata(self.path(one))?;
         let other = fs::metadata(self.path(other))?;
         Ok((one.dev(), one.ino()) == (other.dev(), other.ino()))
+    }
+
+    /// Joins the path on the stack, because this runs after each sync of the log, and an allocation
+    /// would be most of its cost.
+    fn status(&self, name: &str) -> io::Result<Option<FileStatus>> {
+        let root = self.root.as_os_str().as_bytes();
+        let mut buffer = [b'/'; 256];
+        let found = match buffer.get_mut(..root.len() + 1 + name.len()) {
+            Some(path) if !root.is_empty() => {
+                path[..root.len()].copy_from_slice(root);
+                path[root.len() + 1..].copy_from_slice(name.as_bytes());
+                status(Path::new(OsStr::from_bytes(path)))
+            }
+            _ => status(&self.path(name)),
+        };
+        found.map(Some)
     }
 
     fn sync_dir(&self, name: &str) -> io::Result<()> {
@@ -497,6 +515,18 @@ mod tests {
         assert_eq!(files.lock("lock").err().unwrap().kind(), ErrorKind::WouldBlock);
         drop(held);
         files.lock("lock").unwrap();
+    }
+
+    #[test]
+    fn a_file_has_the_same_status_by_a_short_and_a_long_path() {
+        let temp = tempfile::tempdir().unwrap();
+        let files = OsFiles::new(temp.path()).unwrap();
+        files.create("one").unwrap().preallocate(7).unwrap();
+        let expected = portable_status(&files.path("one")).unwrap();
+        for steps in 0..200 {
+            let name = format!("{}one", "./".repeat(steps));
+            assert_eq!(files.status(&name).unwrap(), Some(expected));
+        }
     }
 
     const LENGTH: u64 = 3 * 1024 * 1024;
