@@ -310,7 +310,7 @@ impl Observer for NodeObserver {
                 "a file of the log was damaged, and is written again: find the program that has \
                  touched it"
             ),
-            Notice::LogResumed { restored: None } | Notice::SnapshotChunkStored => {}
+            Notice::LogResumed { .. } | Notice::SnapshotChunkStored => {}
             Notice::SnapshotFailed(error) => {
                 tracing::warn!(what = "take a snapshot", %error, "operation failed, will retry");
             }
