@@ -104,6 +104,11 @@ impl NodeStartError {
     /// Formats the error, and uses `names` to refer to the settings that the operator must change.
     pub fn explain(&self, names: &NodeSettingNames) -> String {
         match self {
+            NodeStartError::Replica(error @ StartError::LostTail { .. }) => format!(
+                "{}. Add {}, or the member uses revisions again that clients have seen",
+                error.explain(&names.replica),
+                names.bump_revision
+            ),
             NodeStartError::Replica(error) => error.explain(&names.replica),
             NodeStartError::EtcdData { directory } => format!(
                 "{directory} holds the data of etcd, and the node would begin with an empty store. \
@@ -161,6 +166,8 @@ pub struct NodeSettingNames {
     pub replica: balsa_raft_runtime::SettingNames,
     /// The name for [`NodeBuilder::data_dir`].
     pub data_dir: &'static str,
+    /// The name for [`NodeBuilder::bump_revision`], with a suitable amount.
+    pub bump_revision: &'static str,
     /// The name for [`RestoreSource::UncheckedFile`](crate::backup::RestoreSource::UncheckedFile).
     pub unchecked_file: &'static str,
     /// The name for [`RestoreSource::EtcdDataDir`](crate::backup::RestoreSource::EtcdDataDir).
@@ -187,6 +194,7 @@ impl NodeSettingNames {
             ..balsa_raft_runtime::SettingNames::BUILDER_METHODS
         },
         data_dir: "`NodeBuilder::data_dir`",
+        bump_revision: "`NodeBuilder::bump_revision(1_000_000_000)`",
         unchecked_file: "`RestoreSource::UncheckedFile`",
         from_etcd_data_dir: "`RestoreSource::EtcdDataDir`",
         etcd_wal_dir: "`wal_dir`",

@@ -38,7 +38,7 @@ pub(crate) struct Watermark {
     storage_id: u64,
     /// The entries up to this index were committed, and synced to the log.
     committed: u64,
-    /// False only after a graceful stop.
+    /// False after a graceful stop, and after a start that was refused for a lost end of the log.
     pub is_running: bool,
     /// The times of [`WITNESSES`] when the member started.
     witnesses: [Times; 2],
@@ -60,6 +60,12 @@ impl Watermark {
 
     pub(crate) fn committed(&self) -> Index {
         Index(self.committed)
+    }
+
+    /// Records that the member is not running, so that no later copy passes for a live one. This
+    /// blocks.
+    pub(crate) fn mark_stopped(&self, data_dir: &DataDir) -> Result<(), StorageError> {
+        data_dir.update_metadata(FILE, &Watermark { is_running: false, ..self.clone() })
     }
 
     /// Whether the whole directory is certainly a copy of the one in which this was written. This

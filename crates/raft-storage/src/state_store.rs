@@ -138,7 +138,7 @@ pub trait StateStore: Send + Sync {
     fn flush(&self) -> Result<(), StorageError>;
 
     /// Like [`StateStore::flush`], but may return before the commits are durable. Returns false if
-    /// no flush can begin now without slowing down commits. The default flushes.
+    /// no flush can begin now, for example because it would slow down commits. The default flushes.
     ///
     /// # Errors
     ///

@@ -67,11 +67,6 @@ fn a_write_into_a_lost_file_is_caught() {
     assert_caught("ignores-lost-files", property::ACKNOWLEDGED_WRITES, 15);
 }
 
-#[test]
-fn a_start_without_the_end_of_the_log_is_caught() {
-    assert_caught("forgets-lost-tail", property::MONOTONIC_REVISIONS, 15);
-}
-
 /// Searches for a seed that violates the property with the bug, and passes without it.
 fn assert_caught(bug: &'static str, property: &str, chaos_seconds: u64) {
     assert!(IN_WHOLE_NODES.contains(&bug), "{bug} is not listed");

@@ -14,22 +14,25 @@ const FORCE: &str = "--force-new-cluster";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_only_member_goes_on_without_the_end_of_its_log_only_when_it_is_forced() {
-    let mut cluster = Cluster::start(1, &[]).await;
+    let mut cluster = Cluster::start(1, &["--disk-reserve-bytes=0"]).await;
     put(&mut cluster, 0, "kept").await;
     put(&mut cluster, 0, "lost").await;
     let revision = cluster.revision(0).await;
     cluster.kill_node(0);
     zero_log_from(&cluster, "lost");
 
-    for _ in 0..2 {
-        assert_exits(&mut cluster, 0, NEEDS_OPERATOR, &[SHORT_LOG, "the entries from", FORCE]);
+    // A copy that the operator makes after the refusal is no copy of a running member.
+    for script in ["true", "cp -r n1 copy; rm -r n1; mv copy n1"] {
+        succeed(cluster.directory(), script);
+        let words = [SHORT_LOG, "the entries from", FORCE, "--bump-revision"];
+        assert_exits(&mut cluster, 0, NEEDS_OPERATOR, &words);
         cluster.kill_node(0);
     }
 
     cluster.add_flags(0, "--force-new-cluster --bump-revision=1000 --mark-compacted");
     cluster.start_node(0).await;
     assert!(cluster.revision(0).await > revision, "a revision is used again");
-    cluster.wait_for_log(0, &[SHORT_LOG, "a new cluster is forced"]).await;
+    cluster.wait_for_log(0, &[SHORT_LOG, "the node goes on"]).await;
 
     // A flag that was left in place accepts no further loss.
     put(&mut cluster, 0, "second loss").await;

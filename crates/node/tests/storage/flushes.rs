@@ -48,6 +48,30 @@ async fn a_slow_copy_starts_although_its_state_is_newer_than_its_log_or_incomple
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_begins_no_flush_while_its_directory_is_away() {
+    let mut cluster = clusters::start_stable(1, &[]).await;
+    let home = cluster.directory().to_owned();
+    let endpoint = cluster.endpoints().swap_remove(0);
+    cli::run(&endpoint, "put a before");
+
+    // Only the state is moved, so that the watermark shows when the interval has passed.
+    shell(&home, "mv n1/member/state away");
+    wait_for_interval(&cluster).await;
+    shell(&home, "mv away n1/member/state");
+    cli::run(&endpoint, "put b after");
+    assert!(cluster.process(0).stop(STEP_TIMEOUT).expect("stop the node").success());
+}
+
+/// Waits until the member has had the chance to flush all its writes.
+async fn wait_for_interval(cluster: &Cluster) {
+    let index = cluster.status(0).await.expect("get the status").raft_index;
+    let committed = format!("\"committed\":{index},");
+    let file = cluster.directory().join("n1/member/watermark");
+    let watermark = || fs::read_to_string(&file).expect("read the watermark");
+    until("the interval", async || watermark().contains(&committed)).await;
+}
+
 /// A running member with the keys `a` and `b`, both flushed. Its directory was copied to `copy`
 /// between the two writes.
 async fn member_whose_state_is_ahead_of_a_copy() -> (Cluster, String) {
@@ -58,9 +82,7 @@ async fn member_whose_state_is_ahead_of_a_copy() -> (Cluster, String) {
     until("a copy", async || try_shell(home, "rm -rf copy; cp -r n1 copy")).await;
 
     cli::run(&endpoint, "put b after");
-    let committed = format!("\"committed\":{},", cluster.status(0).await.unwrap().raft_index);
-    let watermark = || fs::read_to_string(home.join("n1/member/watermark")).unwrap();
-    until("the interval", async || watermark().contains(&committed)).await;
+    wait_for_interval(&cluster).await;
     let is_flushed = || {
         let export =
             format!("{} export db --data-dir probe", balsa_testkit::binaries::balsa().display());

@@ -81,7 +81,7 @@ pub enum StartError {
     /// writes. The node starts again once the log is back, or if a new cluster is forced.
     #[error("{}", explain_lost_tail(directory, lost, *epoch, NAMES))]
     LostTail {
-        /// The data directory.
+        /// The log's directory.
         directory: String,
         /// The entries that are missing.
         lost: LostTail,

@@ -220,7 +220,8 @@ impl Observer for NodeObserver {
             }
             Notice::LeadersLearned(leaders) => self.term_leaders.send_replace(leaders.clone()),
             Notice::RanApart { peer, term } => {
-                if lock(&self.apart).insert(*peer) {
+                let is_news = lock(&self.apart).insert(*peer);
+                if is_news {
                     tracing::error!(
                         peer = self.label(*peer),
                         term = term.0,

@@ -8,9 +8,9 @@
 //!
 //! | The only member's directory | The node |
 //! |---|---|
-//! | is a copy, as kubeadm makes of a running member | starts, and rebuilds its state from the snapshot and the log |
-//! | is the original, and the operator forces a new cluster | starts from its log or its state, whichever reaches further |
-//! | is the original | refuses, and says what is missing |
+//! | is a copy of the running member, as kubeadm makes | starts, and rebuilds its state from the snapshot and the log |
+//! | is used to force a new cluster | starts from its log or its state, whichever reaches further |
+//! | is any other | refuses, and says what is missing |
 //!
 //! A copy does not begin a new epoch. If the cluster has grown since the copy was taken, a new epoch
 //! would supersede the real cluster. With the old epoch, the other members can instead [stop this
@@ -76,8 +76,9 @@ pub(super) struct LogEnd {
     pub committed: Index,
     /// Whether the log lists this member alone.
     is_sole_member: bool,
-    is_copy: bool,
-    was_running: bool,
+    /// Whether the directory is a copy of that only member, taken while it was running.
+    is_live_copy: bool,
+    watermark: Option<Watermark>,
     request: LogRequest,
     factory: Arc<dyn LogFactory>,
     directory: LogDirectory,
@@ -117,17 +118,19 @@ pub(super) fn open_log(request: LogRequest) -> Result<(Box<dyn LogStore>, LogEnd
         let newer = snapshot.filter(|snapshot| snapshot.position.index > last);
         is_sole_member = newer.is_none_or(|newer| is_sole(&newer.membership, owner.node));
     }
-    let is_copy = match &watermark {
-        Some(watermark) if is_sole_member => watermark.proves_copy(data_dir)?,
+    // Only a copy of a running member has a reason to lack the end of its log.
+    let is_live_copy = match &watermark {
+        Some(watermark) if is_sole_member && watermark.is_running => {
+            watermark.proves_copy(data_dir)?
+        }
         _ => false,
     };
-    let was_running = watermark.is_some_and(|watermark| watermark.is_running);
     let mut end = LogEnd {
         lost: None,
         committed: committed.min(last),
         is_sole_member,
-        is_copy,
-        was_running,
+        is_live_copy,
+        watermark,
         request,
         factory,
         directory,
@@ -169,15 +172,12 @@ impl LogEnd {
         snapshots: &dyn SnapshotStore,
         log_base: Index,
     ) -> Result<(), StorageError> {
-        let is_live_copy = self.is_copy && (self.was_running || self.lost.is_some());
-        if !is_live_copy {
+        // An operator who forces a new cluster wants every write that is left.
+        if !self.is_live_copy || self.request.is_forced {
             return Ok(());
         }
         match verify_snapshot(snapshots, log_base, Index::ZERO) {
-            Ok(()) => {
-                tracing::info!("this is a copy of a running member: rebuilding its state");
-                self.request.data_dir.discard_state()
-            }
+            Ok(()) => self.request.data_dir.discard_state(),
             Err(error) if error.is_damage() => Ok(()),
             Err(error) => Err(error),
         }
@@ -232,10 +232,16 @@ impl LogEnd {
 
     /// Records that the only member starts without these entries. Fails unless it may do so.
     fn accept(&mut self, lost: LostTail) -> Result<(), StartError> {
-        let is_allowed = self.is_copy || self.request.is_forced;
+        let is_allowed = self.is_live_copy || self.request.is_forced;
         balsa_raft_core::planted!(ForgetsLostTail, let is_allowed = true);
         if !is_allowed {
-            let directory = self.request.data_dir.display().to_string();
+            let data_dir = &self.request.data_dir;
+            // An operator may copy the directory before deciding. That copy must be refused too.
+            if let Some(watermark) = &self.watermark {
+                let _ = watermark.mark_stopped(data_dir);
+            }
+            let log = data_dir.metadata_path(LOG);
+            let directory = log.read_link().unwrap_or(log).display().to_string();
             return Err(StartError::LostTail {
                 directory,
                 lost,
@@ -246,19 +252,17 @@ impl LogEnd {
         Ok(())
     }
 
-    /// Warns if the node starts without some entries.
+    /// Warns if the node may start without some writes.
     pub(super) fn log_loss(&self) {
-        let Some(LostTail { first_missing, once_committed }) = self.lost else { return };
-        let why = if self.is_copy {
-            "this is a copy of the only member"
-        } else {
-            "a new cluster is forced"
-        };
-        tracing::warn!(
-            %first_missing,
-            %once_committed,
-            "the log ends earlier than it once did. Starting without the later entries, since {why}"
-        );
+        if self.is_live_copy {
+            tracing::warn!(
+                "this directory is a copy that was taken while the member was running, or after a \
+                 crash. It lacks any writes that the original has acknowledged since"
+            );
+        }
+        if let Some(lost) = self.lost {
+            tracing::warn!("the log ends earlier than it once did, and the node goes on: {lost}");
+        }
     }
 }
 

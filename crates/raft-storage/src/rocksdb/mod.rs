@@ -338,10 +338,10 @@ impl RocksState {
         self.flush_in_background(writer).map(drop)
     }
 
-    /// Starts a flush, unless that would stall commits. Returns whether it has started one.
+    /// Starts a flush, unless that would stall commits or fail. Returns whether it has started one.
     fn flush_in_background(&self, writer: &mut Writer) -> Result<bool, StorageError> {
         let database = self.database();
-        if !database.can_flush_without_stall()? {
+        if !database.can_flush_without_stall()? || check_reachable(&database).is_err() {
             return Ok(false);
         }
         writer.capture_pin();
@@ -488,6 +488,7 @@ impl StateStore for RocksState {
 
     fn checkpoint(&self) -> Result<Box<dyn Checkpoint>, StorageError> {
         let mut writer = self.writer()?;
+        check_reachable(&self.database())?;
         writer.capture_pin();
         let target = self.root.join(format!("{CHECKPOINT}{:016x}", self.next_number()));
         let pin =
@@ -638,6 +639,15 @@ impl Drop for CompactionGuard<'_> {
         lock(self.writer).is_compacting = false;
         self.database.set_compacting(false);
     }
+}
+
+/// Checks that the database's directory is in place, and that the process can open another file.
+///
+/// RocksDB rejects all writes after a flush has failed. So a flush that can wait must not begin
+/// during a fault that may pass.
+fn check_reachable(database: &Database) -> Result<(), StorageError> {
+    let directory = database.directory();
+    fs::File::open(directory).map(drop).map_err(|error| failed("open", directory, error))
 }
 
 /// Creates a new state in a directory that has no identity file. The identity is written last, so

@@ -594,10 +594,10 @@ fn failure_exit_code(error: &NodeError) -> ExitCode {
         NodeError::Dismissed(reason @ StopReason::Forked) => {
             tracing::error!(
                 %reason,
-                "the node is exiting: save its data with `balsa export`, since it has writes that \
-                 the cluster lacks. To keep those writes, restore that backup on all members. To \
-                 keep the cluster's data instead, start this node with an empty directory and \
-                 --join"
+                "the node is exiting: it has writes that the cluster lacks, and lacks the cluster's \
+                 latest writes. Save both sides, with `balsa export` and `kvctl snapshot save`. To \
+                 keep this node's data, restore its export on all members. To keep the cluster's \
+                 data instead, start this node with an empty directory and --join"
             );
             ExitCode::from(EXIT_NEEDS_OPERATOR)
         }

@@ -31,6 +31,7 @@ pub(crate) const FLAGS: NodeSettingNames = NodeSettingNames {
         },
     },
     data_dir: "--data-dir",
+    bump_revision: "--bump-revision 1000000000 --mark-compacted",
     unchecked_file: "--skip-hash-check",
     from_etcd_data_dir: "--from-data-dir",
     etcd_wal_dir: "--wal-dir",
