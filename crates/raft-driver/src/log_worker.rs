@@ -35,6 +35,9 @@ pub struct LogWorker {
     snapshots: Arc<dyn SnapshotStore>,
     /// A write failed, so nothing more is written.
     has_failed: bool,
+    /// The error of a write that has failed while the log's files were lost. It ends the node once
+    /// they are back, because only a restart can write to the log again.
+    deferred_failure: Option<FatalError>,
     /// A restart may not find the log's files, so nothing is written until they are restored.
     is_suspended: bool,
     /// The last write that was performed.
@@ -72,6 +75,7 @@ impl LogWorker {
             store,
             snapshots,
             has_failed: false,
+            deferred_failure: None,
             is_suspended: false,
             last: WriteSeq(0),
             reported: WriteSeq(0),
@@ -88,7 +92,7 @@ impl LogWorker {
     pub fn has_work(&self, inbox: &LogInbox) -> bool {
         let can_write = !inbox.writes.is_empty() && !self.is_suspended;
         let has_input = can_write || !inbox.purge_bounds.is_empty() || inbox.restores_files;
-        has_input && !self.has_failed
+        (has_input && !self.has_failed) || (inbox.restores_files && self.deferred_failure.is_some())
     }
 
     /// Whether [`LogWorker::idle`] would do something.
@@ -110,7 +114,9 @@ impl LogWorker {
     /// If writes come out of order, or a purge would lose entries.
     pub fn run<R>(&mut self, inbox: &mut LogInbox, out: &mut Output<R>) -> Result<(), FatalError> {
         if self.has_failed {
-            return Ok(());
+            let are_files_back = std::mem::take(&mut inbox.restores_files)
+                && self.store.reader().verify_files().is_ok();
+            return self.deferred_failure.take_if(|_| are_files_back).map_or(Ok(()), Err);
         }
         while let Some(bound) = inbox.purge_bounds.pop_front() {
             self.purge_bound.raise(bound);
@@ -131,7 +137,10 @@ impl LogWorker {
         match self.write_waiting(inbox, out) {
             // The write has failed because the directory is gone, and not because the disk has.
             Err(FatalError::Log(error)) if self.store.may_have_lost_files() => {
-                let lost = self.store.reader().verify_files().err().unwrap_or(error);
+                let Err(lost) = self.store.reader().verify_files() else {
+                    return Err(FatalError::Log(error));
+                };
+                self.deferred_failure = Some(FatalError::Log(error));
                 out.outgoing.notices.push(Notice::LogSuspended(lost));
                 Ok(())
             }

@@ -52,6 +52,7 @@ use crate::membership::short_hash;
 use crate::restore_guard::{APPROVAL, ATTEMPT};
 use crate::settings::Settings;
 use crate::space::DiskReserve;
+use crate::watermark;
 
 pub(crate) const MEMBER: &str = "member";
 pub(crate) const SET_ASIDE: &str = "member.damaged";
@@ -360,16 +361,6 @@ impl DataDir {
         write_value(&*self.member_files()?, name, value)
     }
 
-    /// Like [`DataDir::write_metadata`], for a running node. It writes nothing if the directory has
-    /// been moved away, because that would create the directory again with only this file in it.
-    pub(crate) fn update_metadata(
-        &self,
-        name: &str,
-        value: &impl Serialize,
-    ) -> Result<(), StorageError> {
-        if self.has(LOG)? { self.write_metadata(name, value) } else { Ok(()) }
-    }
-
     /// Reads a metadata file written by [`DataDir::write_metadata`]; `None` if there is no such
     /// file.
     ///
@@ -452,7 +443,9 @@ impl DataDir {
         // A state alone does not prove that a log was lost: a new member may start from an
         // application's existing data. It counts only if the member has run before.
         let has_run = ClusterRecord::read(self)?.is_some();
-        if (has_state && has_run) || self.read_newest_snapshot()?.is_some() {
+        // A state in memory leaves only the watermark behind.
+        let has_data = has_state || self.has(watermark::FILE)?;
+        if (has_data && has_run) || self.read_newest_snapshot()?.is_some() {
             let what = "the log or its identity is missing, although the member has data";
             return Err(StorageError::corrupt(self.files.describe(&member(LOG)), what));
         }
@@ -542,9 +535,11 @@ impl DataDir {
         Ok(lock)
     }
 
-    /// Durably deletes the state machine's files, so that the node rebuilds its state.
+    /// Durably deletes the state machine's files, so that the node rebuilds its state. A symlink is
+    /// not followed, because in a copied directory it leads to the state of the original.
     pub(crate) fn discard_state(&self) -> Result<(), StorageError> {
-        if self.has(STATE)? { self.empty(&member(STATE)) } else { Ok(()) }
+        let is_link = self.files.real_path(&member(STATE)).is_some_and(|path| path.is_symlink());
+        if self.has(STATE)? && !is_link { self.empty(&member(STATE)) } else { Ok(()) }
     }
 
     fn delete_parts(&self, operation: PendingOperation) -> Result<(), StorageError> {

@@ -26,6 +26,7 @@ use crate::damage::{DAMAGED, unless_damaged};
 use crate::directory::{DataDir, PendingOperation};
 use crate::error::StartError;
 use crate::settings::Settings;
+use crate::watermark;
 
 pub(crate) const RECORD: &str = "record";
 const DISMISSED: &str = "dismissed";
@@ -286,8 +287,10 @@ pub(crate) fn begin_member(data_dir: &DataDir, record: &ClusterRecord) -> Result
     Record { cluster: Some(record.clone()), ..Record::read(data_dir)? }.write(data_dir)
 }
 
-/// Deletes the files that mark the directory's previous member as dismissed or as damaged.
+/// Deletes the files that say that the directory's previous member has run, was dismissed or was
+/// damaged.
 pub(crate) fn forget_previous_member(data_dir: &DataDir) -> Result<(), StorageError> {
+    data_dir.remove_metadata(watermark::FILE)?;
     data_dir.remove_metadata(DAMAGED)?;
     data_dir.remove_metadata(DISMISSED)
 }

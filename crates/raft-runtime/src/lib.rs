@@ -35,6 +35,7 @@ mod health;
 pub mod identity;
 pub mod membership;
 pub mod offline;
+mod opened_directory;
 #[cfg(feature = "planted-bugs")]
 mod planted;
 mod replica;

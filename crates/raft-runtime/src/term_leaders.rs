@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::damage::unless_damaged;
 use crate::directory::DataDir;
 use crate::environment::{Executor, watch};
+use crate::opened_directory::OpenedDirectory;
 
 const FILE: &str = "leaders";
 
@@ -38,7 +39,7 @@ pub(crate) fn read(data_dir: &DataDir, storage_id: u64) -> Result<Vec<TermLeader
 /// Saves the leaders whenever the member has learned of another one.
 pub(crate) async fn save_changes(
     mut learned: watch::Receiver<Vec<TermLeader>>,
-    data_dir: DataDir,
+    directory: OpenedDirectory,
     storage_id: u64,
     runtime: Executor,
 ) {
@@ -46,8 +47,8 @@ pub(crate) async fn save_changes(
         let pair = |leader: &TermLeader| (leader.term.0, leader.process.0);
         let leaders: Vec<_> = learned.borrow_and_update().iter().map(pair).collect();
         if !leaders.is_empty() {
-            let data_dir = data_dir.clone();
-            let save = move || data_dir.update_metadata(FILE, &Saved { storage_id, leaders });
+            let directory = directory.clone();
+            let save = move || directory.write_metadata(FILE, &Saved { storage_id, leaders });
             if let Ok(Err(error)) = runtime.spawn_blocking(save).await {
                 tracing::warn!(%error, "cannot record the leader of this term");
             }

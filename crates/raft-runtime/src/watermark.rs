@@ -20,12 +20,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::damage::unless_damaged;
 use crate::directory::DataDir;
+use crate::opened_directory::OpenedDirectory;
 use crate::replica::ReplicaHandle;
 
 /// How long a write may be in the log alone.
 const INTERVAL: Duration = Duration::from_secs(10);
 
-const FILE: &str = "watermark";
+pub(crate) const FILE: &str = "watermark";
 
 /// The files whose times show a copy. A running member does not write them. There is one inside the
 /// log's directory and one outside, because a log that was put back alone is a copy too.
@@ -65,7 +66,7 @@ impl Watermark {
     /// Records that the member is not running, so that no later copy passes for a live one. This
     /// blocks.
     pub(crate) fn mark_stopped(&self, data_dir: &DataDir) -> Result<(), StorageError> {
-        data_dir.update_metadata(FILE, &Watermark { is_running: false, ..self.clone() })
+        data_dir.write_metadata(FILE, &Watermark { is_running: false, ..self.clone() })
     }
 
     /// Whether the whole directory is certainly a copy of the one in which this was written. This
@@ -92,7 +93,7 @@ fn read_witnesses(data_dir: &DataDir) -> Result<[Times; 2], StorageError> {
 
 /// Writes the watermark of a running member.
 pub(crate) struct WatermarkWriter {
-    data_dir: DataDir,
+    directory: OpenedDirectory,
     storage_id: u64,
     /// The entries up to here were committed before this run. After a power loss, Raft may not know
     /// that yet.
@@ -109,8 +110,12 @@ pub(crate) enum Moment {
 }
 
 impl WatermarkWriter {
-    pub(crate) fn new(data_dir: DataDir, storage_id: u64, floor: Index) -> WatermarkWriter {
-        WatermarkWriter { data_dir, storage_id, floor, written: Mutex::new(None) }
+    pub(crate) fn new(
+        directory: OpenedDirectory,
+        storage_id: u64,
+        floor: Index,
+    ) -> WatermarkWriter {
+        WatermarkWriter { directory, storage_id, floor, written: Mutex::new(None) }
     }
 
     /// Writes the file, unless it has these contents already or the member has stopped.
@@ -119,7 +124,7 @@ impl WatermarkWriter {
         let witnesses = match &*written {
             Some(written) if !written.is_running => return Ok(()),
             Some(written) => written.witnesses,
-            None => read_witnesses(&self.data_dir)?,
+            None => read_witnesses(&self.directory.data_dir)?,
         };
         let watermark = Watermark {
             storage_id: self.storage_id,
@@ -127,8 +132,9 @@ impl WatermarkWriter {
             is_running: moment == Moment::Running,
             witnesses,
         };
-        if written.as_ref() != Some(&watermark) {
-            self.data_dir.update_metadata(FILE, &watermark)?;
+        if written.as_ref() != Some(&watermark)
+            && self.directory.write_metadata(FILE, &watermark)?
+        {
             *written = Some(watermark);
         }
         Ok(())
@@ -140,8 +146,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     pub(crate) async fn follow_log(self: Arc<Self>) {
         loop {
             self.runtime.sleep(INTERVAL).await;
+            let directory = self.observer.damage.directory.clone();
+            let is_in_place = self.runtime.spawn_blocking(move || directory.is_in_place()).await;
             // A flush that finds no space would stop the node.
-            if self.observer.space.published.borrow().has_room_for_flush() {
+            let has_room = self.observer.space.published.borrow().has_room_for_flush();
+            if has_room && matches!(is_in_place, Ok(Ok(true))) {
                 self.workers.begin_flush();
             }
             self.write_watermark(Moment::Running).await;

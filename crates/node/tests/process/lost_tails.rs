@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use balsa_proto::etcdserverpb::PutRequest;
 use balsa_testkit::process::{Cluster, FAST_ELECTIONS, STEP_TIMEOUT};
 use balsa_testkit::wait::until;
 
@@ -100,6 +101,39 @@ async fn a_directory_that_was_moved_starts_and_is_no_copy_afterwards() {
     cluster.kill_node(0);
     zero_log_from(&cluster, "lost");
     assert_exits(&mut cluster, 0, NEEDS_OPERATOR, &[SHORT_LOG]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_only_member_does_not_start_afresh_without_its_log() {
+    let mut cluster = Cluster::start(1, &["--state-in-memory"]).await;
+    put(&mut cluster, 0, "lost").await;
+    cluster.kill_node(0);
+    succeed(cluster.directory(), "rm -r n1/member/log");
+    assert_exits(&mut cluster, 0, 1, &["the log or its identity is missing"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_write_that_needs_a_new_segment_while_the_log_is_away_does_not_hang_the_member() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let home = cluster.directory().to_owned();
+    put(&mut cluster, 0, "kept").await;
+    cluster.write_large_values(0, 3).await;
+
+    succeed(&home, "mv n1/member/log away");
+    let mut connection = cluster.connection(0);
+    let large =
+        PutRequest { key: "large".into(), value: vec![1; 1 << 20].into(), ..PutRequest::default() };
+    let write = tokio::spawn(async move { connection.put(large, STEP_TIMEOUT).await });
+    cluster.wait_for_log(0, &["this member is damaged"]).await;
+    succeed(&home, "mv away n1/member/log");
+
+    // The write succeeds if the member has noticed the loss before it tried that write.
+    if write.await.expect("no panic").is_err() {
+        assert_exits(&mut cluster, 0, 74, &[]);
+        cluster.kill_node(0);
+        cluster.start_node(0).await;
+    }
+    assert_eq!(get(&mut cluster, 0).await, "kept");
 }
 
 /// Zeroes the first node's log from the sector that has this text.

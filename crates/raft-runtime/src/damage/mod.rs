@@ -25,8 +25,9 @@ use balsa_raft_driver::queues::Notice;
 use balsa_raft_storage::StorageError;
 use tokio::time::Instant;
 
-use crate::directory::{DataDir, LOG};
+use crate::directory::DataDir;
 use crate::environment::{Environment, watch};
+use crate::opened_directory::OpenedDirectory;
 use crate::settings::Settings;
 use machine::{Command, DamageState, Event, Phase, Repair, Situation};
 
@@ -77,6 +78,7 @@ pub(crate) struct DamageMonitor {
     /// When the last repair was finished, in seconds since the Unix epoch; 0 if there was none.
     repaired_at_s: AtomicU64,
     data_dir: DataDir,
+    pub directory: OpenedDirectory,
     environment: Environment,
     /// Whether `member.damaged` existed when the node started. That directory holds the data of the
     /// damaged member that this member replaces.
@@ -94,6 +96,7 @@ impl DamageMonitor {
             repaired_at_s: AtomicU64::new(repaired_at_s.max(locally_at_s.unwrap_or(0))),
             has_replaced_member: has_replaced_member(&data_dir),
             environment: settings.runtime.environment.clone(),
+            directory: OpenedDirectory::new(&data_dir)?,
             data_dir,
         };
 
@@ -192,12 +195,10 @@ impl DamageMonitor {
     /// Durably records the findings, if there are any. This blocks.
     pub(crate) fn save(&self) -> Result<(), StorageError> {
         let Some(what) = self.worst() else { return Ok(()) };
-        // If the directory has been moved away, writing the file would recreate the directory with
-        // nothing else in it. Skip the write in that case.
-        if self.data_dir.has(DAMAGED)? || !self.data_dir.has(LOG)? {
+        if self.data_dir.has(DAMAGED)? {
             return Ok(());
         }
-        self.data_dir.write_metadata(DAMAGED, &(self.found_at().as_secs(), what))
+        self.directory.write_metadata(DAMAGED, &(self.found_at().as_secs(), what)).map(drop)
     }
 
     /// Durably records that the member is intact again, and when it was repaired. This blocks.

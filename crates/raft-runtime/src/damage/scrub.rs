@@ -278,7 +278,7 @@ impl Scrub {
             self.unsaved_bytes += STEP_BYTES;
             if self.unsaved_bytes >= SAVE_INTERVAL_BYTES {
                 self.unsaved_bytes = 0;
-                self.monitor.data_dir.write_metadata(POSITION, &position)?;
+                self.monitor.directory.write_metadata(POSITION, &position)?;
             }
         }
         Ok(offset - from.offset)

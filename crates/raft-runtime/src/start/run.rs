@@ -145,8 +145,11 @@ impl<R: Send + 'static> RecoveredNode<R> {
             (None, None)
         } else {
             let data_dir = settings.data_dir.clone();
-            let writer =
-                WatermarkWriter::new(data_dir.clone(), identity.storage_id, self.committed);
+            let writer = WatermarkWriter::new(
+                observer.damage.directory.clone(),
+                identity.storage_id,
+                self.committed,
+            );
             let read = move || term_leaders::read(&data_dir, identity.storage_id);
             (Some(runtime.blocking(read).await?), Some(Arc::new(writer)))
         };
@@ -310,7 +313,7 @@ fn spawn_monitors<R: Send + 'static>(
     runtime.spawn(Arc::clone(&observer.space).run(workers.clone(), runtime.clone()));
     handle.spawn_until_ended(term_leaders::save_changes(
         observer.term_leaders.subscribe(),
-        settings.data_dir.clone(),
+        observer.damage.directory.clone(),
         handle.links.own.sender.storage_id,
         runtime.clone(),
     ));

@@ -17,8 +17,13 @@ use std::thread;
 use std::time::Duration;
 
 use balsa_panics::lock;
+use rustix::io::Errno;
 
 use super::{File, FileId, FileStatus, Files, Lock, bad_sectors};
+
+/// A write waits for a free file descriptor for three seconds in all.
+const DESCRIPTOR_ATTEMPTS: u32 = 150;
+const DESCRIPTOR_PAUSE: Duration = Duration::from_millis(20);
 
 /// A real directory.
 #[derive(Clone, Debug)]
@@ -54,8 +59,9 @@ impl Files for OsFiles {
     }
 
     fn create(&self, name: &str) -> io::Result<Arc<dyn File>> {
-        let file =
-            fs::OpenOptions::new().read(true).write(true).create_new(true).open(self.path(name))?;
+        let path = self.path(name);
+        let create = || fs::OpenOptions::new().read(true).write(true).create_new(true).open(&path);
+        let file = wait_for_descriptor(create)?;
         Ok(Arc::new(OsFile { file, root: self.root.clone() }))
     }
 
@@ -247,7 +253,7 @@ pub(super) fn status(path: &Path) -> io::Result<FileStatus> {
     use rustix::fs::{AtFlags, CWD, StatxFlags, makedev, statx};
 
     let found = match statx(CWD, path, AtFlags::empty(), StatxFlags::INO | StatxFlags::SIZE) {
-        Err(rustix::io::Errno::NOSYS) => return portable_status(path),
+        Err(Errno::NOSYS) => return portable_status(path),
         found => found?,
     };
     let device = makedev(found.stx_dev_major, found.stx_dev_minor);
@@ -302,7 +308,24 @@ fn remove(path: &Path, handle: Option<Arc<dyn File>>) -> io::Result<()> {
 }
 
 fn sync_path(path: &Path) -> io::Result<()> {
-    fs::File::open(path)?.sync_all()
+    wait_for_descriptor(|| fs::File::open(path))?.sync_all()
+}
+
+/// Calls `open` until the process has a free file descriptor, for at most [`DESCRIPTOR_ATTEMPTS`].
+///
+/// A failed write of the log ends the node. A lack of descriptors says nothing about the disk, and
+/// usually passes as connections close.
+fn wait_for_descriptor<T>(mut open: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    let lacks_descriptor = |error: &io::Error| {
+        matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
+    };
+    for _ in 1..DESCRIPTOR_ATTEMPTS {
+        match open() {
+            Err(error) if lacks_descriptor(&error) => thread::sleep(DESCRIPTOR_PAUSE),
+            opened => return opened,
+        }
+    }
+    open()
 }
 
 /// The space on a file system as seen by an unprivileged process, in bytes.
@@ -479,6 +502,15 @@ mod tests {
     use balsa_testkit::wait::until_blocking;
 
     use super::*;
+
+    #[test]
+    fn only_a_lack_of_descriptors_is_waited_out() {
+        let mut results =
+            [Err(Errno::MFILE), Err(Errno::NFILE), Ok(7), Err(Errno::IO), Ok(8)].into_iter();
+        let mut open = || results.next().unwrap().map_err(io::Error::from);
+        assert_eq!(wait_for_descriptor(&mut open).unwrap(), 7);
+        wait_for_descriptor(&mut open).unwrap_err();
+    }
 
     #[test]
     fn files_directories_and_locks_work() {

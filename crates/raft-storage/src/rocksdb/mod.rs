@@ -341,7 +341,7 @@ impl RocksState {
     /// Starts a flush, unless that would stall commits or fail. Returns whether it has started one.
     fn flush_in_background(&self, writer: &mut Writer) -> Result<bool, StorageError> {
         let database = self.database();
-        if !database.can_flush_without_stall()? || check_reachable(&database).is_err() {
+        if !database.can_flush_without_stall()? || check_can_create_file(&database).is_err() {
             return Ok(false);
         }
         writer.capture_pin();
@@ -488,7 +488,7 @@ impl StateStore for RocksState {
 
     fn checkpoint(&self) -> Result<Box<dyn Checkpoint>, StorageError> {
         let mut writer = self.writer()?;
-        check_reachable(&self.database())?;
+        check_can_create_file(&self.database())?;
         writer.capture_pin();
         let target = self.root.join(format!("{CHECKPOINT}{:016x}", self.next_number()));
         let pin =
@@ -641,13 +641,15 @@ impl Drop for CompactionGuard<'_> {
     }
 }
 
-/// Checks that the database's directory is in place, and that the process can open another file.
+/// Checks that the database's directory is in place and writable, and that neither file descriptors
+/// nor inodes are used up.
 ///
 /// RocksDB rejects all writes after a flush has failed. So a flush that can wait must not begin
 /// during a fault that may pass.
-fn check_reachable(database: &Database) -> Result<(), StorageError> {
-    let directory = database.directory();
-    fs::File::open(directory).map(drop).map_err(|error| failed("open", directory, error))
+fn check_can_create_file(database: &Database) -> Result<(), StorageError> {
+    let probe = database.directory().join("probe");
+    let created = fs::File::create(&probe).and_then(|_| fs::remove_file(&probe));
+    created.map_err(|error| failed("create", &probe, error))
 }
 
 /// Creates a new state in a directory that has no identity file. The identity is written last, so

@@ -99,6 +99,7 @@ impl<'a> Loss<'a> {
         file: String,
         older: &Contents,
     ) -> Option<Loss<'a>> {
+        machine.allow_repair();
         let mut original = read_all(machine);
         // The member may sync a frame into the lost file before it notices. It does not acknowledge
         // that frame, but `progress` counts it.
@@ -114,7 +115,6 @@ impl<'a> Loss<'a> {
         };
         world.count(if how == "deletes" { "deleted files" } else { "rolled-back files" });
         world.trace(machine.id, "damage", format!("another program {how} {file}"));
-        machine.allow_repair();
         machine.standing.set(Standing::Damaged);
         machine.tamper(&file, tampering);
         Some(Loss { machine, member: machine.member.get(), file, original })
@@ -124,7 +124,9 @@ impl<'a> Loss<'a> {
         let machine = self.machine;
         let is_replaced = machine.member.get() != self.member
             || machine.disk.borrow().exists("member.damaged").unwrap_or(true);
-        if machine.node().is_some() || is_replaced {
+        // Without its snapshot a member runs, but has no state until an intact one sends it.
+        let lacks_state = self.file.contains("/snapshots/") && machine.ready_node().is_none();
+        if is_replaced || (machine.node().is_some() && !lacks_state) {
             return;
         }
 
