@@ -210,6 +210,18 @@ pub trait StateStore: Send + Sync {
     /// [damage](StateStore::suspect_damage) keeps a whole keyspace from being compacted.
     fn reclaim(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<bool, StorageError>;
 
+    /// Merges some of the small files that frequent flushes leave. Call this about once a minute. It
+    /// writes nothing while there are few of them. `has_room` is used as by [`StateStore::reclaim`].
+    /// The default does nothing.
+    ///
+    /// # Errors
+    ///
+    /// [`StorageError::Io`] as for [`StateStore::reclaim`].
+    fn merge_small_files(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError> {
+        let _ = has_room;
+        Ok(())
+    }
+
     /// Tells the store whether its files may be damaged. A compaction that met the damage would make
     /// the store fail, so none runs until [`StateStore::compact_around_damage`] or
     /// [`StateStore::reclaim`] has found the damaged files. This takes effect with the next call of

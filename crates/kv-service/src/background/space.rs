@@ -25,6 +25,8 @@ const ALARM_TIMEOUT: Duration = Duration::from_secs(2);
 /// open views may have kept some garbage from being freed.
 const RETRY_AFTER_FAILURE: Duration = Duration::from_secs(10);
 const RETRY_AFTER_SUCCESS: Duration = Duration::from_secs(600);
+/// How often to look for small files that are worth merging.
+const MERGE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// After each check of the free disk space, updates the delete budget and the space limit for
 /// RocksDB compactions, and raises or clears the quota alarm.
@@ -58,17 +60,30 @@ pub(crate) async fn keep_limits(backend: Backend) {
     }
 }
 
-/// Reclaims space until the node has ended: it defragments the state when its garbage matters, and
-/// compacts a damaged state as far as that is possible.
+/// Reclaims space until the node has ended: it defragments the state when its garbage matters,
+/// merges its small files, and compacts a damaged state as far as that is possible.
 pub(crate) async fn reclaim_space(backend: Backend) {
     let mut reports = backend.inner.replica.space_reports();
     let mut schedule = DefragmentSchedule::default();
     let mut damage_failure = None;
+    let mut merged_at = Instant::now();
 
     while reports.changed().await.is_ok() && !backend.inner.replica.has_ended() {
         compact_if_damaged(&backend, &mut damage_failure).await;
         defragment_if_due(&backend, &mut schedule).await;
+        merge_if_due(&backend, &mut merged_at).await;
     }
+}
+
+async fn merge_if_due(backend: &Backend, merged_at: &mut Instant) {
+    // A damaged snapshot may share its files with the state.
+    if merged_at.elapsed() < MERGE_INTERVAL || backend.inner.replica.damage().is_some() {
+        return;
+    }
+    if let Err(error) = backend.merge_small_files().await {
+        tracing::debug!(%error, "cannot merge the small files of the state");
+    }
+    *merged_at = Instant::now();
 }
 
 /// `failed_at` is the time of the last attempt, if that has failed.

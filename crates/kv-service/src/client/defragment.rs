@@ -69,6 +69,12 @@ impl Backend {
         .await
     }
 
+    /// See [`StateStore::merge_small_files`].
+    pub(crate) async fn merge_small_files(&self) -> Result<(), Error> {
+        self.compact_store(Initiator::Member, |store, has_room| store.merge_small_files(has_room))
+            .await
+    }
+
     async fn defragment(&self, initiator: Initiator) -> Result<(), Error> {
         let lock = Arc::clone(&self.inner.defragmenting).lock_owned().await;
         let backend = self.clone();

@@ -24,6 +24,13 @@ use crate::error::StorageError;
 /// as many bytes as compacting such a small keyspace could free.
 const TINY_KEYSPACE_BYTES: usize = 64 << 10;
 
+/// This many adjacent small files are merged. RocksDB moves files of appended keys between levels
+/// without merging them, so each flush would otherwise leave one more file for good.
+const MIN_SMALL_FILES: usize = 64;
+
+/// A file is small if this many of its size fit into a memtable.
+const SMALL_FILES_PER_MEMTABLE: u64 = 16;
+
 /// An inclusive key range within one keyspace. `from` is `None` for the keyspace's first range.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct KeyRange {
@@ -85,6 +92,18 @@ impl<'a> ManualCompaction<'a> {
         }
         if self.database.detour(name)?.is_some_and(|detour| detour.allows(&range)) {
             self.database.span_level_0(name)?;
+            self.compact_range(name, range)?;
+        }
+        Ok(true)
+    }
+
+    /// Compacts a range of [small files](Database::small_files), and returns whether there was room
+    /// for that. Does nothing if the keyspace may be damaged.
+    pub(super) fn merge(&mut self, name: &str, range: KeyRange) -> Result<bool, StorageError> {
+        if !self.has_room_for_step(name)? {
+            return Ok(false);
+        }
+        if self.database.is_intact(name)? {
             self.compact_range(name, range)?;
         }
         Ok(true)
@@ -160,6 +179,22 @@ impl<'a> ManualCompaction<'a> {
             return Err(invalid_input("compact", database.directory(), what));
         }
         Ok(())
+    }
+}
+
+impl Database {
+    /// The keys of the first [`MIN_SMALL_FILES`] adjacent small files below level 0, if a keyspace
+    /// has so many.
+    pub(super) fn small_files(&self, name: &str) -> Result<Option<KeyRange>, StorageError> {
+        let mut files = self.files_of(name)?;
+        files.retain(|file| file.level > 0);
+        files.sort_by(|a, b| a.start_key.cmp(&b.start_key));
+
+        let max_bytes = self.setup.memtable_size() / SMALL_FILES_PER_MEMTABLE;
+        let mut runs = files.split(|file| file.size as u64 > max_bytes);
+        Ok(runs.find_map(<[_]>::first_chunk::<MIN_SMALL_FILES>).and_then(|[first, .., last]| {
+            Some(KeyRange { from: first.start_key.clone(), to: last.end_key.clone()? })
+        }))
     }
 }
 

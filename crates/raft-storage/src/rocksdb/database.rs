@@ -20,7 +20,7 @@ use super::directory::Directory;
 use super::long_keys::{self, KeyScan, LongWrites};
 use super::manifest::Manifest;
 use super::memtable_bytes_of;
-use super::options::StoreOptions;
+use super::options::{LEVEL_0_FILES, StoreOptions};
 use super::space::CompactionNeeds;
 use crate::error::StorageError;
 use crate::files::bad_sectors::find_bad_sector;
@@ -334,7 +334,8 @@ impl Database {
     /// them once level 0 has 20 files, or three memtables are waiting to be flushed.
     pub(super) fn can_flush_without_stall(&self) -> Result<bool, StorageError> {
         for family in self.families() {
-            if self.property_of(family, "rocksdb.num-files-at-level0")? >= 8
+            if self.property_of(family, "rocksdb.num-files-at-level0")?
+                >= u64::from(LEVEL_0_FILES) + 4
                 || self.property_of(family, "rocksdb.num-immutable-mem-table")? >= 2
             {
                 return Ok(false);

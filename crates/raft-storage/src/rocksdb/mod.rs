@@ -546,6 +546,16 @@ impl StateStore for RocksState {
         self.compact_manually(has_room, |compaction| compaction.run())
     }
 
+    fn merge_small_files(&self, has_room: &mut dyn FnMut(u64) -> bool) -> Result<(), StorageError> {
+        let database = self.database();
+        for name in database.family_names() {
+            if let Some(range) = database.small_files(name)? {
+                self.compact_manually(has_room, |mut compaction| compaction.merge(name, range))?;
+            }
+        }
+        Ok(())
+    }
+
     fn suspect_damage(&self, is_suspect: bool) {
         self.database().suspect_damage(is_suspect);
     }

@@ -102,6 +102,12 @@ const INDEX_PARTITION_BYTES: usize = 16 * HEAD_BYTES;
 /// starts a new memtable early, so the limit leaves room for that without stalling commits.
 const MAX_MEMTABLES: i32 = 4;
 
+/// Level 0 is compacted once it has this many files, or is as large as the base level.
+///
+/// A member under light load flushes a tiny file every few seconds, and each compaction rewrites
+/// much more than those files. At RocksDB's default of 4, such a member writes twice as much.
+pub(super) const LEVEL_0_FILES: u8 = 8;
+
 /// The size of the base level, and the size limit of one compaction between lower levels, both as
 /// multiples of the memtable size. The disk space that a compaction needs is thus proportional to
 /// the memtable size.
@@ -280,6 +286,7 @@ impl StoreOptions {
         options.set_compression_type(DBCompressionType::Lz4);
         options.set_write_buffer_size(self.options.write_buffer_bytes);
         options.set_max_write_buffer_number(MAX_MEMTABLES);
+        options.set_level_zero_file_num_compaction_trigger(LEVEL_0_FILES.into());
         options.set_target_file_size_base(self.memtable_size());
         options.set_max_bytes_for_level_base(self.base_level_bytes());
         options.set_max_compaction_bytes(self.compaction_bytes());

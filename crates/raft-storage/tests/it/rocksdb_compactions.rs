@@ -48,6 +48,24 @@ fn deleted_rows_are_reclaimed_without_room_for_a_step_unless_a_view_keeps_them()
 }
 
 #[test]
+fn the_small_files_of_many_flushes_are_merged_if_there_is_room() {
+    let mut state = State::new(1);
+    let tables = |state: &State| {
+        let tables = state.store.checksummed_files().expect("list the tables");
+        tables.into_iter().map(|table| table.name).collect::<Vec<_>>()
+    };
+    (0..100).for_each(|number| state.put(ONE, [number]));
+    let state = state.restart();
+
+    state.store.merge_small_files(&mut |_| false).expect("merge");
+    assert!(tables(&state).len() >= 100);
+    state.store.merge_small_files(&mut |_| true).expect("merge");
+    assert!(tables(&state).len() < 50, "{:?}", tables(&state));
+    state.store.merge_small_files(&mut |_| panic!("nothing is left to merge")).expect("merge");
+    state.check();
+}
+
+#[test]
 fn compactions_go_around_a_damaged_file() {
     (0..2).for_each(compact_around_a_damaged_file);
 }
