@@ -218,7 +218,7 @@ fn backend_config(settings: &Settings, config: &KvConfig) -> BackendConfig {
     BackendConfig {
         limits: config.limits.clone(),
         quota: config.quota,
-        auth: config.auth.clone(),
+        auth: config.auth,
         has_root_password: config.root_password.is_some(),
         election_timeout: settings.raft.election_timeout,
         memory_limit: config.memory_limit,
