@@ -105,13 +105,15 @@ async fn a_state_that_has_lost_its_log_does_not_begin_a_new_cluster() {
     node.write(1).await.expect("write");
     node.stop().await.expect("stop");
 
-    for (part, why) in
-        [("log", "the log or its identity is missing"), ("snapshots", "has applied the log")]
-    {
+    for part in ["log", "snapshots"] {
         std::fs::remove_dir_all(directory.path().join("member").join(part)).expect("remove");
         let error = start().await.expect_err("the start fails");
-        assert!(error.to_string().contains(why), "{error}");
+        assert!(error.to_string().contains("the log or its identity is missing"), "{error}");
     }
+
+    std::fs::remove_file(directory.path().join("watermark")).expect("remove the watermark");
+    let error = start().await.expect_err("the start fails");
+    assert!(error.to_string().contains("has applied the log"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
