@@ -111,7 +111,7 @@ async fn a_state_that_has_lost_its_log_does_not_begin_a_new_cluster() {
         assert!(error.to_string().contains("the log or its identity is missing"), "{error}");
     }
 
-    std::fs::remove_file(directory.path().join("watermark")).expect("remove the watermark");
+    std::fs::remove_file(directory.path().join("member/watermark")).expect("remove the watermark");
     let error = start().await.expect_err("the start fails");
     assert!(error.to_string().contains("has applied the log"), "{error}");
 }
