@@ -103,8 +103,7 @@ async fn compact_if_damaged(backend: &Backend, failed_at: &mut Option<Instant>) 
         tracing::warn!(
             %error,
             "the damaged state cannot reclaim all of its space: if no intact member can repair it, \
-             stop this member, run `balsa export --skip-damaged`, and restore that file with \
-             `balsa restore`"
+             stop this member, export its data without the damaged keys, and restore that file"
         );
     }
     *failed_at = result.is_err().then(Instant::now);

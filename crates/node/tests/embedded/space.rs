@@ -351,11 +351,13 @@ async fn the_leader_clears_the_alarm_of_a_member_that_is_down_or_damaged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_follower_raises_no_alarm() {
-    let cluster = with_quota_and_store_of_n2(Arc::new(StallingStore::new())).await;
+    let store = Arc::new(StallingStore::new());
+    let cluster = with_quota_and_store_of_n2(Arc::clone(&store)).await;
     let follower = cluster.nodes["n2"].client();
     follower.put("k", vec![0; 1000 << 10]).await.expect("put within the quota");
 
     postpone_repairs_of_n2(&cluster);
+    store.has_damaged_file.store(true, Ordering::Relaxed);
     let report_damage = follower.cluster().replica().damage_observer();
     report_damage(&StorageError::corrupt("the state", "a checksum does not match"));
     let put = follower.put("k", vec![0; 100 << 10]).await;

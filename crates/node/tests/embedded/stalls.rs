@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use balsa_kv_statemachine::KvStateMachine;
 use balsa_node::Bytes;
+use balsa_raft_storage::files::ChecksummedFile;
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{
     Checkpoint, Keyspace, Mutation, SnapshotSource, StateStore, StateView, StorageError,
@@ -115,6 +116,8 @@ pub(crate) struct StallingStore {
     pub garbage_bytes: u64,
     /// Whether its commits meet damage.
     pub is_damaged: AtomicBool,
+    /// Whether the scrub finds damage.
+    pub has_damaged_file: AtomicBool,
 }
 
 impl StallingStore {
@@ -125,6 +128,7 @@ impl StallingStore {
             gate: Arc::default(),
             garbage_bytes: 0,
             is_damaged: false.into(),
+            has_damaged_file: false.into(),
         }
     }
 
@@ -141,6 +145,13 @@ impl StateStore for StallingStore {
             return Err(StorageError::corrupt("the state", "a checksum does not match"));
         }
         self.inner.commit(batch)
+    }
+
+    fn checksummed_files(&self) -> Result<Vec<ChecksummedFile>, StorageError> {
+        if self.has_damaged_file.load(Ordering::Relaxed) {
+            return Err(StorageError::corrupt("the state", "a checksum does not match"));
+        }
+        Ok(Vec::new())
     }
 
     fn view(&self) -> Arc<dyn StateView> {
