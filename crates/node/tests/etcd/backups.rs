@@ -264,7 +264,8 @@ impl Guide {
                 text.replace(&format!("http://10.0.0.{}:2380", node + 1), &cluster.peer_url(node));
         }
         let blocks = text.split("```").skip(1).step_by(2);
-        let commands = blocks.map(|block| {
+        // A `console` block shows a command with its output, and is no step of the guide.
+        let commands = blocks.filter(|block| !block.starts_with("console")).map(|block| {
             block.strip_prefix("sh").expect("code block is a shell script").trim().to_owned()
         });
         Guide {

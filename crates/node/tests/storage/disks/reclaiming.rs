@@ -111,7 +111,7 @@ async fn a_sole_member_that_cannot_avoid_a_damaged_file_names_the_remedy() {
     cluster.connection(0).defragment(STEP_TIMEOUT).await.expect("defragment");
     damage(&cluster, &disk, &victim).await;
 
-    cluster.wait_for_log(0, &["cannot reclaim all of its space", "balsa export"]).await;
+    cluster.wait_for_log(0, &["cannot reclaim all of its space", "export its data"]).await;
     put(&cluster, "other", Bytes::new()).await;
 }
 
