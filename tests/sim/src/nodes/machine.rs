@@ -361,7 +361,10 @@ async fn serve(world: &World, machine: &Machine, process: &Process) -> Exit {
     machine.history.set(Some(node.history));
     machine.member.set(Some(node.member));
     machine.was_forced.set(is_forced);
-    machine.may_be_corrupt.set(false);
+    // A live copy with a whole log starts even if its snapshot is torn, and must then repair that.
+    if machine.may_be_corrupt.take() && node.client.cluster().replica().damage().is_some() {
+        machine.has_rotted.set(true);
+    }
     world.trace(machine.id, "started", format!("member {:x} of {}", node.member, node.history));
     world.reach(machine.id, Milestone::Started);
 
