@@ -69,7 +69,7 @@ impl SupersessionCheck {
 
     /// Repeats the check until the archive responds.
     ///
-    /// An attempt has no timeout of its own. A slow archive must get through, and each abandoned
+    /// An attempt is never timed out. A slow archive must get through, and each abandoned
     /// attempt on a hanging file system would keep a thread.
     pub(crate) async fn while_running(self) -> Result<(), StartError> {
         let mut logged_at = Instant::now();

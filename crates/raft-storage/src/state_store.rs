@@ -257,7 +257,7 @@ pub trait StateStore: Send + Sync {
 
     /// Sets the function to call whenever the store or one of its views finds a damaged file. The
     /// operation that found the damage still returns its error, and the store
-    /// [suspects damage](StateStore::suspect_damage) until it is told otherwise. The default never
+    /// [suspects damage](StateStore::suspect_damage) until the caller resets that. The default never
     /// calls the function.
     fn observe_damage(&self, _observer: DamageObserver) {}
 

@@ -85,7 +85,7 @@ impl MemberFiles {
         }
         match self.log.verify_files() {
             Ok(()) => false,
-            // The log worker looks again, when no write of its own can interfere.
+            // The log worker repeats the check between two writes, so that none interferes.
             Err(error) if error.is_damage() => true,
             Err(error) => {
                 observer.notice(&Notice::Failed { what: "check the log's files", error });
