@@ -656,14 +656,7 @@ fn open_rocksdb(
     used_by: StorePurpose,
 ) -> Result<Arc<dyn StateStore>, StorageError> {
     use balsa_raft_runtime::directory::state_dir;
-    use balsa_raft_storage::files::scaled;
     use balsa_raft_storage::rocksdb::{RocksConfig, RocksState};
-
-    /// A write buffer is limited to the file system's size divided by this number.
-    ///
-    /// Each SST file is as large as a write buffer, and a compaction writes several new files
-    /// before it deletes the old ones. Large buffers could therefore fill a small disk.
-    const STATE_BUFFER_DIVISOR: u64 = 256;
 
     let mut config = RocksConfig::new(owner.node, owner.cluster, seed);
 
@@ -671,7 +664,8 @@ fn open_rocksdb(
     let cache = memory.cache_bytes().min(config.options.block_cache_bytes as u64);
     config.options.block_cache_bytes = cache as usize;
     let buffer = memory.write_buffer_bytes().min(config.options.write_buffer_bytes as u64);
-    config.options.write_buffer_bytes = scaled(&*files, buffer, STATE_BUFFER_DIVISOR) as usize;
+    config.options.write_buffer_bytes = buffer as usize;
+    config.options.fit_to_disk(&*files);
     // RocksDB gets at most an eighth of the open file limit, to leave the rest for client
     // connections.
     let open_files = u32::try_from(balsa_raft_net::listener::open_files_limit() / 8);

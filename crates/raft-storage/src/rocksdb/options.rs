@@ -8,6 +8,7 @@ use rocksdb::{
 
 use super::long_keys::{HEAD_BYTES, SEGMENT_BYTES};
 use crate::error::StorageError;
+use crate::files::{Files, scaled};
 use crate::state_store::{DamageObserver, STATE_OPEN_FILES};
 
 /// Tuning options for the memory, files and threads of a [`RocksState`].
@@ -35,6 +36,9 @@ pub struct RocksOptions {
     /// [`get_many`](crate::StateView::get_many) do not put their rows into the block cache. Unknown
     /// names are ignored.
     pub appended_keyspaces: Vec<String>,
+    /// The limit on the disk space that is kept free for a second copy of
+    /// [`RocksOptions::appended_keyspaces`], in bytes.
+    pub max_copy_bytes: u64,
     /// Whether automatic compactions are disabled until
     /// [`keep_compactions_within`](crate::StateStore::keep_compactions_within) reports enough
     /// space. Otherwise the first compaction after startup could fill a nearly full disk.
@@ -43,15 +47,31 @@ pub struct RocksOptions {
 
 impl Default for RocksOptions {
     fn default() -> RocksOptions {
+        let write_buffer_bytes = 64 * 1024 * 1024;
         RocksOptions {
             block_cache_bytes: 256 * 1024 * 1024,
-            write_buffer_bytes: 64 * 1024 * 1024,
+            write_buffer_bytes,
             background_jobs: 2,
             max_open_files: STATE_OPEN_FILES as u32,
             bloom_filter_keyspaces: Vec::new(),
             scanned_keyspaces: Vec::new(),
             appended_keyspaces: Vec::new(),
+            max_copy_bytes: COPY_MEMTABLES * write_buffer_bytes as u64,
             compactions_wait_for_space: false,
+        }
+    }
+}
+
+impl RocksOptions {
+    /// Lowers [`RocksOptions::write_buffer_bytes`] for a small file system, and sets
+    /// [`RocksOptions::max_copy_bytes`] to suit both.
+    pub fn fit_to_disk(&mut self, files: &dyn Files) {
+        let wanted = self.write_buffer_bytes as u64;
+        self.max_copy_bytes = COPY_MEMTABLES * scaled(files, wanted, DISK_MEMTABLES);
+        // If the disk is unusable, the first write reports it.
+        if let Ok(Some(disk)) = files.disk_space("") {
+            let limit = disk.total_bytes.saturating_sub(SMALL_DISK_BYTES) / DISK_MEMTABLES;
+            self.write_buffer_bytes = wanted.min(limit.max(MIN_MEMTABLE_BYTES)) as usize;
         }
     }
 }
@@ -114,9 +134,22 @@ pub(super) const LEVEL_0_FILES: u8 = 8;
 const LEVEL_MEMTABLES: u64 = 4;
 const COMPACTION_MEMTABLES: u64 = 12;
 
-/// The limit on the disk space that is kept free for a second copy of the
-/// [appended keyspaces](RocksOptions::appended_keyspaces), as a multiple of the memtable size.
+/// The default of [`RocksOptions::max_copy_bytes`], as a multiple of the memtable size.
 const COPY_MEMTABLES: u64 = 108;
+
+/// A memtable is limited to the size of the file system divided by this number.
+///
+/// Each SST file is as large as a memtable, and a compaction writes dozens of files before it
+/// deletes the old ones. Large memtables would therefore leave much of a small disk unusable.
+const DISK_MEMTABLES: u64 = 256;
+
+/// This much of the file system does not count for [`DISK_MEMTABLES`]. The fixed needs of a node,
+/// such as the room for a delete, take a large share of a disk of this size, and its compactions
+/// have to make do with the rest.
+const SMALL_DISK_BYTES: u64 = 448 << 20;
+
+/// The smallest memtable that [`RocksOptions::fit_to_disk`] chooses.
+const MIN_MEMTABLE_BYTES: u64 = 256 << 10;
 
 /// RocksDB asks the kernel to start writing an SST file to disk each time the file has grown by
 /// this many bytes.
@@ -198,9 +231,9 @@ impl StoreOptions {
         LEVEL_MEMTABLES * self.memtable_size()
     }
 
-    /// See [`COPY_MEMTABLES`].
+    /// See [`RocksOptions::max_copy_bytes`].
     pub(super) fn max_copy_bytes(&self) -> u64 {
-        COPY_MEMTABLES * self.memtable_size()
+        self.options.max_copy_bytes
     }
 
     /// The maximum number of concurrent compactions.
@@ -224,6 +257,8 @@ impl StoreOptions {
         options.set_max_background_jobs(to_i32(self.background_jobs()));
         options.set_max_open_files(to_i32(self.options.max_open_files));
         options.set_max_manifest_file_size(MANIFEST_BYTES);
+        // RocksDB's default of 4 MiB is a noticeable part of a small disk.
+        options.set_manifest_preallocation_size(self.options.write_buffer_bytes / 16);
         Ok(options)
     }
 

@@ -23,13 +23,13 @@ const LARGE_BYTES: usize = 100_000;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes a minute; run by `make test-long`"]
-async fn a_disk_of_512_mib_holds_820_000_small_values() {
-    store_small_values(512 << 20, 820_000).await;
+async fn a_disk_of_512_mib_holds_940_000_small_values() {
+    store_small_values(512 << 20, 940_000).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn small_values_may_take_more_than_half_of_a_disk() {
-    store_small_values(192 << 20, 210_000).await;
+    store_small_values(128 << 20, 190_000).await;
 }
 
 async fn store_small_values(disk_bytes: u64, count: usize) {
