@@ -229,7 +229,7 @@ fn the_bytes_in_use_are_those_that_a_compaction_leaves() {
 fn the_headroom_is_the_size_of_a_small_state_of_large_rows_and_fixed_for_a_large_one() {
     let directory = temp_dir();
     let mut config = small();
-    config.options.write_buffer_bytes = 64 * 1024;
+    config.options.max_copy_bytes = 7 << 20;
     let store = RocksState::open(&directory.path().join("state"), &KEYSPACES, config).unwrap();
     let value = random_bytes(1024 * 1024);
     let grow = |keys: std::ops::Range<u8>| {
