@@ -49,5 +49,7 @@ ENV ETCD_DATA_DIR=/var/lib/balsa/data \
     ETCD_ADVERTISE_CLIENT_URLS=http://127.0.0.1:2379
 VOLUME /var/lib/balsa
 EXPOSE 2379 2380
-HEALTHCHECK --interval=5s --timeout=8s --start-period=1m CMD ["kvctl", "endpoint", "health"]
+# Some platforms restart an unhealthy container, so the check must pass without a quorum.
+HEALTHCHECK --interval=5s --timeout=8s --start-period=1m \
+    CMD ["kvctl", "endpoint", "health", "--probe", "livez"]
 ENTRYPOINT ["balsa"]

@@ -10,6 +10,9 @@ x-member: &member
   read_only: true
   cap_drop: [ALL]
   security_opt: [no-new-privileges]
+  # `up --wait` returns once the members serve clients.
+  healthcheck:
+    test: [CMD, kvctl, endpoint, health, --probe, readyz]
   environment:
     ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
     # A member with an empty volume joins the others. If all volumes are empty, n1 bootstraps a

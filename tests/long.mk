@@ -75,7 +75,7 @@ faults: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Compare Balsa w
 # The parts of test-long.
 
 ONE_AT_A_TIME := --no-fail-fast -- --test-threads=1 --nocapture
-UPGRADE_TEST := a_cluster_is_upgraded_from_the_latest_release
+UPGRADE_TEST := _the_latest_release_
 
 # The binaries without test support, the library without the server, and the remaining packages.
 long-lints: doc-check proto-check

@@ -30,6 +30,7 @@ import {
   poll,
   pollError,
   responder,
+  toneOf,
 } from "./api/cluster";
 import { call, isReadOnly, needsLogin, takeProxyKey, token } from "./api/transport";
 import { Badge, Empty, Failure, Loading, Note } from "./ui/basics";
@@ -38,7 +39,6 @@ import { refresh } from "./ui/query";
 import { Route, link, route } from "./ui/route";
 import { Access } from "./views/access";
 import { Feed } from "./views/feed";
-import { diagnose } from "./views/health";
 import { Keys } from "./views/keys/keys";
 import { Leases } from "./views/leases";
 import { Members, OtherConsoles } from "./views/members";
@@ -164,7 +164,7 @@ function StandbyNote() {
 }
 
 function TopBar() {
-  const health = cluster.value && !pollError.value && diagnose(cluster.value);
+  const verdict = !pollError.value && cluster.value?.verdict;
   const { name, Icon } = THEMES[theme.value];
   const signOut = () => {
     token.clear();
@@ -172,9 +172,9 @@ function TopBar() {
   };
   return (
     <header class={isEditing.value ? "top editing" : "top"}>
-      {health && (
-        <a href={link("")} class={`status ${health.tone}`}>
-          {health.title}
+      {verdict && (
+        <a href={link("")} class={`status ${toneOf(verdict)}`}>
+          {verdict.state}
         </a>
       )}
       <span class="muted grow">

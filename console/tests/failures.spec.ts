@@ -19,7 +19,7 @@ test("the page follows the loss of the leader, of the quorum and of the connecte
 
   await cluster.kill(leader);
   await expect(ui.card("Health")).toContainText("Degraded");
-  await expect(ui.card("Health")).toContainText(`${leader} does not respond`);
+  await expect(ui.card("Health")).toContainText(`${leader} is not responding`);
   await expect(ui.card("Members").locator(ui.row("Leader"))).toContainText(
     new RegExp(`${own}|${other}`),
   );
@@ -85,7 +85,7 @@ test("kvctl console moves to another member", async ({ ui, start }) => {
   await ui.open(await cluster.proxy());
   const own = (await ui.row("this one").textContent())!.slice(0, 2);
   await cluster.kill(own);
-  await expect(ui.card("Health")).toContainText(`${own} does not respond`);
+  await expect(ui.card("Health")).toContainText(`${own} is not responding`);
   await cluster.kill(own === "n2" ? "n1" : "n2");
   await expect(ui.card("Health")).toContainText("No quorum");
 });
@@ -123,7 +123,7 @@ test("an alarm is explained, and can be cleared", async ({ ui, start }) => {
     alarm: "NOSPACE",
   });
   await ui.open(cluster.url());
-  await expect(ui.card("Health")).toContainText("n1 is out of space, so the cluster rejects puts");
+  await expect(ui.card("Health")).toContainText("NOSPACE alarm, so the cluster rejects puts");
   await expect(ui.card("Events")).toContainText("NOSPACE was raised for n1");
   await ui.go("/members");
   await ui.edit();

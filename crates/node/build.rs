@@ -1,14 +1,42 @@
-//! Prepares the build with RocksDB: configures the server's allocator, and lets the executables
-//! find a prebuilt RocksDB. The other builds need neither.
+//! Finds the commit that is being built. For the build with RocksDB, also configures the server's
+//! allocator, and lets the executables find a prebuilt RocksDB.
+
+use std::fs;
+use std::path::Path;
+use std::process::Command;
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
+    let commit = published_commit().or_else(checked_out_commit);
+    println!("cargo:rustc-env=BALSA_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
 
     #[cfg(feature = "rocksdb")]
     {
         full_build::configure_jemalloc();
         full_build::add_rpath();
     }
+}
+
+/// The commit that cargo records in a published package.
+fn published_commit() -> Option<String> {
+    let record = fs::read_to_string(".cargo_vcs_info.json").ok()?;
+    Some(record.split('"').skip_while(|word| *word != "sha1").nth(2)?.to_owned())
+}
+
+fn checked_out_commit() -> Option<String> {
+    let git = |line: &str| {
+        let output = Command::new("git").args(line.split(' ')).output().ok()?;
+        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+    };
+    // The sources may have been unpacked inside some other repository.
+    git("ls-files --error-unmatch build.rs")?;
+
+    // The log changes with each commit. Cargo would run this script every time for a missing file.
+    let watched = git("rev-parse --git-path HEAD --git-path logs/HEAD")?;
+    for path in watched.lines().filter(|path| Path::new(path).exists()) {
+        println!("cargo:rerun-if-changed={path}");
+    }
+    git("rev-parse HEAD")
 }
 
 #[cfg(feature = "rocksdb")]

@@ -187,6 +187,14 @@ tests:
         exp_samples: [{labels: '{job="balsa", instance="bad", port="peer"}', value: 1}]
   - interval: 1m
     input_series:
+      - {series: 'balsa_tls_ca_expiry_seconds{job="balsa", instance="bad", port="peer"}', values: 864000x40}
+      - {series: 'balsa_tls_ca_expiry_seconds{job="balsa", instance="good", port="peer"}', values: 8640000x40}
+    promql_expr_test:
+      - expr: sum without (alertname, alertstate, severity) (ALERTS{alertname="BalsaCaExpires", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{job="balsa", instance="bad", port="peer"}', value: 1}]
+  - interval: 1m
+    input_series:
       - {series: 'balsa_tls_files_invalid{job="balsa", instance="bad", port="peer"}', values: 1x40}
       - {series: 'balsa_tls_files_invalid{job="balsa", instance="good", port="peer"}', values: 0x19 1 0x19}
     promql_expr_test:

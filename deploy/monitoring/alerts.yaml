@@ -157,6 +157,12 @@ groups:
         annotations:
           summary: "The {{ $labels.port }} certificate of {{ $labels.instance }} expires within 14 days."
           runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/tls.md#renew-a-certificate
+      - alert: BalsaCaExpires
+        expr: balsa_tls_ca_expiry_seconds{job=~".*balsa.*"} - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "A CA that the {{ $labels.port }} port of {{ $labels.instance }} trusts expires within 14 days, or has expired."
+          runbook_url: https://github.com/balsa-kv/balsa/blob/main/docs/operations/tls.md#rotate-the-ca
       - alert: BalsaTlsFilesInvalid
         expr: balsa_tls_files_invalid{job=~".*balsa.*"} == 1
         for: 5m

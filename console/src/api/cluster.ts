@@ -14,7 +14,16 @@ export interface Cluster {
   is_root?: boolean;
   standby?: Standby;
   standby_lag_ms?: string;
-  is_fenced?: boolean;
+  /** Missing at a member of release 0.1.0. */
+  verdict?: Verdict;
+}
+
+export interface Verdict {
+  state: string;
+  summary: string;
+  tolerance?: string;
+  can_serve?: boolean;
+  problems?: { title: string; advice: string; remedy: string }[];
 }
 
 export interface Standby {
@@ -50,20 +59,6 @@ export interface Status {
   quota_bytes?: string;
   free_disk_bytes?: string;
   clients?: ClientLoad[];
-  diagnosis?: Diagnosis;
-  dial_errors?: { member: string; error?: string }[];
-}
-
-export type Cause =
-  "CAUSE_DAMAGE" | "CAUSE_SPACE" | "CAUSE_HUNG_DISK" | "CAUSE_DISK" | "CAUSE_CPU" | "CAUSE_NETWORK";
-
-export interface Diagnosis {
-  causes?: Cause[];
-  sync_delay_us?: string;
-  usual_sync_delay_us?: string;
-  quorum_delay_us?: string;
-  usual_quorum_delay_us?: string;
-  scheduling_delay_us?: string;
 }
 
 export interface ClientLoad {
@@ -95,6 +90,9 @@ export const hasLeader = computed(() => !pollError.value && !!responder.value?.s
 export const int = (number?: string) => Number(number ?? 0);
 export const hexId = (id: string) => BigInt(id).toString(16);
 export const nameOf = (member: Member) => member.name || hexId(member.id);
+
+export const toneOf = ({ can_serve, problems }: Verdict) =>
+  !can_serve ? "bad" : problems ? "warn" : "good";
 
 /** How many committed entries a member has not applied. */
 export function lagOf({ applied_index }: Status, { members }: Cluster): number {

@@ -2,7 +2,7 @@
 
 import { CircleCheck, Inbox, OctagonAlert, TriangleAlert } from "lucide-preact";
 import { fromBase64, label } from "../api/bytes";
-import { cluster, hexId, int, isRoot, nameOf, pollError, responder } from "../api/cluster";
+import { cluster, hexId, int, isRoot, nameOf, pollError, responder, toneOf } from "../api/cluster";
 import { elections, loadTimeline, secondsSince, timeline } from "../api/timeline";
 import { call } from "../api/transport";
 import {
@@ -22,7 +22,6 @@ import { compact, count, duration, latency, plural, size } from "../ui/format";
 import { useQuery } from "../ui/query";
 import { go, link, route } from "../ui/route";
 import { Events, SlowRequests } from "./events";
-import { diagnose } from "./health";
 import { MemberTable } from "./members";
 
 interface Prefix {
@@ -69,8 +68,17 @@ export function Overview() {
   );
 }
 
+const capitalize = (word: string) => word.charAt(0).toUpperCase() + word.slice(1);
+
+/** Shows the parts of a text that are in backticks as code. */
+const withCode = (text: string) =>
+  text.split("`").map((part, index) => (index % 2 ? <code>{part}</code> : part));
+
 function Health() {
-  const { tone, title, summary, problems } = diagnose(cluster.value!);
+  const { verdict } = cluster.value!;
+  if (!verdict) return null;
+  const { state, summary, tolerance, problems = [] } = verdict;
+  const tone = toneOf(verdict);
   const Icon = { good: CircleCheck, warn: TriangleAlert, bad: OctagonAlert }[tone];
   const status = responder.value?.status;
   const elected = elections.value.at(-1);
@@ -79,8 +87,10 @@ function Health() {
       <div class="verdict">
         <Icon size={30} strokeWidth={1.75} />
         <div class="grow">
-          <h2 aria-live="polite">{title}</h2>
-          <p class="muted">{summary}</p>
+          <h2 aria-live="polite">{state}</h2>
+          <p class="muted">
+            {summary}. {tolerance}
+          </p>
         </div>
         {status && (
           <Facts
@@ -96,7 +106,7 @@ function Health() {
       </div>
       {problems.map((problem) => (
         <div class="problem">
-          <b>{problem.title}.</b> {problem.advice}{" "}
+          <b>{problem.title.replace(/^(the|an?|no) /, capitalize)}.</b> {withCode(problem.advice)}{" "}
           <DocLink page={problem.remedy}>How to fix this</DocLink>
         </div>
       ))}

@@ -65,6 +65,14 @@ pub enum Error {
     Rejected(String),
 }
 
+/// A storage's error that will not pass unless an operator changes something.
+#[derive(Debug, thiserror::Error)]
+#[error("{cause}. {advice}")]
+pub(crate) struct WrongSetting {
+    pub cause: String,
+    pub advice: &'static str,
+}
+
 impl Error {
     /// Whether the operation may succeed when it is repeated. That includes rejected logins, since
     /// tokens expire.
@@ -72,17 +80,23 @@ impl Error {
         matches!(self, Error::Unavailable(_) | Error::Call(_) | Error::Storage { .. })
     }
 
-    /// What an operator must change, if the error suggests a wrong setting.
-    pub(crate) fn advice(&self) -> Option<&'static str> {
+    /// If the error suggests a wrong setting, returns its message and what an operator must change.
+    pub(crate) fn with_advice(&self) -> Option<String> {
         use io::ErrorKind::{NotADirectory, PermissionDenied, ReadOnlyFilesystem};
-        match self {
-            Error::Storage { source, .. } => {
-                matches!(source.kind(), NotADirectory | PermissionDenied | ReadOnlyFilesystem)
-                    .then_some("Check the archive's location and permissions")
-            }
-            _ if self.is_lockout() => Some("Log in as a user with the role root"),
-            _ => None,
-        }
+        let advice = match self {
+            Error::Storage { source, .. } => match source.kind() {
+                _ if source.get_ref().is_some_and(|inner| inner.is::<WrongSetting>()) => {
+                    return Some(self.to_string());
+                }
+                NotADirectory | PermissionDenied | ReadOnlyFilesystem => {
+                    "Check the archive's location and permissions"
+                }
+                _ => return None,
+            },
+            _ if self.is_lockout() => "Log in as a user with the role root",
+            _ => return None,
+        };
+        Some(format!("{self}. {advice}"))
     }
 
     /// Whether a cluster has rejected the caller's credentials, which proves that it has
@@ -90,6 +104,11 @@ impl Error {
     pub(crate) fn is_lockout(&self) -> bool {
         matches!(self, Error::Unavailable(_) | Error::Call(_))
             && LOCKOUTS.iter().any(|text| self.to_string().contains(text))
+    }
+
+    /// Whether a cluster has rejected a caller that has not logged in.
+    pub(crate) fn demands_login(&self) -> bool {
+        self.is_lockout() && self.to_string().contains(LOCKOUTS[0])
     }
 
     pub(crate) fn broken(problem: String) -> Error {

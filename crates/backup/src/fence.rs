@@ -7,14 +7,17 @@
 //! Each fence uses its own random member id. So a cutover that fails can clear its own fence
 //! without clearing the fence of a concurrent cutover.
 
+use balsa_kv_statemachine::Alarm;
 use balsa_proto::etcdserverpb::alarm_request::AlarmAction;
 use balsa_proto::etcdserverpb::{AlarmRequest, AlarmType};
 
 use crate::cluster::{Cluster, Connection, Connector, call, random_id};
 use crate::error::Error;
 
-/// The upper half of a fence's member id. In hexadecimal, it resembles "fenced".
-const FENCE_PREFIX: u64 = 0xfe9c_ed00;
+/// Whether the alarm `CORRUPT` for this member id is a fence.
+pub fn is_fence_id(member: u64) -> bool {
+    Alarm::fence(member as u32).member.0 == member
+}
 
 /// Fences a cluster, and returns its last revision. Afterwards, a snapshot from any of the
 /// connector's endpoints contains every acknowledged write.
@@ -70,7 +73,7 @@ pub(crate) struct Fence(u64);
 
 impl Fence {
     pub(crate) fn new() -> Fence {
-        Fence(FENCE_PREFIX << 32 | random_id() >> 32)
+        Fence(Alarm::fence(random_id() as u32).member.0)
     }
 
     pub(crate) async fn raise(self, connection: &Connection) -> Result<(), Error> {
@@ -88,7 +91,7 @@ pub(crate) async fn corruption_alarms(
     connection: &Connection,
 ) -> Result<(Vec<Fence>, Vec<u64>), Error> {
     let members = alarm(connection, AlarmAction::Get, 0).await?.into_iter();
-    let (fences, corrupt): (Vec<u64>, _) = members.partition(|id| id >> 32 == FENCE_PREFIX);
+    let (fences, corrupt): (Vec<u64>, _) = members.partition(|id| is_fence_id(*id));
     Ok((fences.into_iter().map(Fence).collect(), corrupt))
 }
 

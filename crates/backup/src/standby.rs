@@ -97,6 +97,11 @@ impl<'a> Standby<'a> {
                     (self.log)("the standby is promoted");
                     return Ok(());
                 }
+                // A standby's users never change, but a root password takes effect at its promotion.
+                Err(error) if was_standby && error.demands_login() => {
+                    (self.log)("the standby is promoted, and has enabled authentication");
+                    return Ok(());
+                }
                 Ok(status) => {
                     was_standby = true;
                     match self.replay(archive, status, &mut retries).await {

@@ -14,7 +14,6 @@ mod args;
 mod commands;
 mod connection;
 mod failure;
-mod health;
 mod print;
 mod request;
 mod settings;

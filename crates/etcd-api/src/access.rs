@@ -11,16 +11,22 @@
 //!   a browser sends a plain POST or opens a WebSocket without a preflight request, so the write
 //!   would be executed and only its response hidden.
 //!
+//! Without these settings, everything is allowed while authentication is enabled, because a page has
+//! no token. Otherwise no other origin is allowed, and a browser may use only a host name that no
+//! stranger can register.
+//!
 //! gRPC calls skip the host and origin checks. A web page cannot make a gRPC call over HTTP/2, and
 //! gRPC calls over HTTP/1 are rejected anyway ([`crate::go_grpc::check_head`]).
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::extract::State;
 use axum::middleware::Next;
 use balsa_http_server::{Call, is_grpc, quote::excerpt};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, header};
+use balsa_kv_service::server::Backend;
+use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 
 use crate::{pages, redirect};
 
@@ -35,13 +41,19 @@ const SEC_FETCH_SITE: &str = "sec-fetch-site";
 /// header, because it is not among the [`HEADERS`] that CORS allows.
 const REQUESTED_WITH: &str = "x-requested-with";
 
+/// The entry of a list that allows everything.
+const ANY: &str = "*";
+
+/// The top-level domains in which nobody can register a public name.
+const LOCAL_DOMAINS: [&str; 4] = ["localhost", "local", "internal", "svc"];
+
 /// The allowed hosts and origins.
-#[derive(Debug)]
 pub(crate) struct AccessPolicy {
-    /// The allowed host names, without ports. An empty list allows every host.
+    /// The allowed host names, without ports.
     pub hosts: Vec<String>,
-    /// The allowed origins, such as `http://example.com:8080`. An empty list allows every origin.
+    /// The allowed origins, such as `http://example.com:8080`.
     pub origins: Vec<String>,
+    pub backend: Backend,
 }
 
 /// Rejects a request if its host or its origin is not allowed. Adds CORS headers to the response.
@@ -55,9 +67,8 @@ pub(crate) async fn check(
     }
 
     let host = host(&request);
-    let checks_host = !access.hosts.is_empty()
-        && !Call::from_extensions(request.extensions()).connection.is_tls();
-    if checks_host && !access.hosts.iter().any(|allowed| allowed == host) {
+    let is_tls = Call::from_extensions(request.extensions()).connection.is_tls();
+    if !is_tls && !access.allows_host(host, request.headers()) {
         let host = excerpt(host);
         let text = format!(
             "the host {host:?} is not allowed; if it is a name of this node, add it to the \
@@ -66,7 +77,11 @@ pub(crate) async fn check(
         return pages::failure(StatusCode::MISDIRECTED_REQUEST, &text);
     }
 
-    let origin = access.allowed_origin(request.headers());
+    let origin = if access.origins.is_empty() && access.has_auth() {
+        Some(ALL)
+    } else {
+        allowed_origin(&access.origins, request.headers())
+    };
     let is_preflight = request.method() == Method::OPTIONS;
     if origin.is_none() && !is_preflight && is_cross_origin(&request) {
         return pages::failure(StatusCode::FORBIDDEN, "the origin is not an allowed CORS origin");
@@ -93,16 +108,43 @@ pub(crate) async fn check(
 }
 
 impl AccessPolicy {
-    /// The `Access-Control-Allow-Origin` value, if the request's origin is allowed.
-    fn allowed_origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
-        if self.origins.is_empty() {
-            return Some(ALL);
-        }
-        let origin = headers.get(header::ORIGIN)?;
-        let matches =
-            |allowed: &String| allowed == origin || without_default_port(allowed) == origin;
-        self.origins.iter().any(matches).then(|| origin.clone())
+    fn has_auth(&self) -> bool {
+        self.backend.auth().status().is_enabled
     }
+
+    fn allows_host(&self, host: &str, headers: &HeaderMap) -> bool {
+        if !self.hosts.is_empty() {
+            return self.hosts.iter().any(|allowed| allowed == ANY || allowed == host);
+        }
+        // A browser sends its origin with every request that can read or change keys.
+        !headers.contains_key(header::ORIGIN)
+            || self.has_auth()
+            || is_local(host)
+            || self.is_advertised(host)
+    }
+
+    fn is_advertised(&self, host: &str) -> bool {
+        let members = self.backend.cluster().known_members().unwrap_or_default();
+        let mut urls = members.iter().flat_map(|member| &member.client_urls);
+        urls.any(|url| url.parse::<Uri>().is_ok_and(|url| url.host() == Some(host)))
+    }
+}
+
+/// Whether a host is an IP address, or a name that public DNS does not have.
+fn is_local(host: &str) -> bool {
+    let host = host.trim_end_matches('.');
+    let is_address = host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    is_address || host.rsplit_once('.').is_none_or(|(_, domain)| LOCAL_DOMAINS.contains(&domain))
+}
+
+/// The `Access-Control-Allow-Origin` value, if the request's origin is among `origins`.
+fn allowed_origin(origins: &[String], headers: &HeaderMap) -> Option<HeaderValue> {
+    if origins.iter().any(|allowed| allowed == ANY) {
+        return Some(ALL);
+    }
+    let origin = headers.get(header::ORIGIN)?;
+    let matches = |allowed: &String| allowed == origin || without_default_port(allowed) == origin;
+    origins.iter().any(matches).then(|| origin.clone())
 }
 
 /// Removes the default port from an origin, as browsers do in the `Origin` header.
@@ -179,20 +221,18 @@ mod tests {
 
     #[test]
     fn only_listed_origins_are_allowed() {
-        let access = |origins: &[&str]| AccessPolicy {
-            hosts: vec![],
-            origins: origins.iter().map(|&origin| origin.to_owned()).collect(),
+        let is_allowed = |origins: &[&str], origin| {
+            let origins: Vec<String> = origins.iter().map(|&origin| origin.to_owned()).collect();
+            allowed_origin(&origins, request(&[("origin", origin)]).headers()).is_some()
         };
-        let from = |origin| request(&[("origin", origin)]).headers().clone();
-        assert_eq!(access(&[]).allowed_origin(&HeaderMap::new()), Some(ALL));
-        let some = access(&["http://a:1", "https://b:2"]);
-        assert_eq!(some.allowed_origin(&from("https://b:2")), from("https://b:2").remove("origin"));
-        assert_eq!(some.allowed_origin(&from("http://b:2")), None);
-        assert_eq!(some.allowed_origin(&HeaderMap::new()), None);
+        assert_eq!(allowed_origin(&[ANY.to_owned()], &HeaderMap::new()), Some(ALL));
+        assert!(!is_allowed(&[], "http://a:1"));
+        assert!(is_allowed(&["http://a:1", "https://b:2"], "https://b:2"));
+        assert!(!is_allowed(&["http://a:1", "https://b:2"], "http://b:2"));
 
-        let with_ports = access(&["http://a:80", "https://b:443", "https://c:80"]);
-        let allowed = ["http://a", "https://b", "https://c"]
-            .map(|origin| with_ports.allowed_origin(&from(origin)).is_some());
+        let with_ports = ["http://a:80", "https://b:443", "https://c:80"];
+        let allowed =
+            ["http://a", "https://b", "https://c"].map(|origin| is_allowed(&with_ports, origin));
         assert_eq!(allowed, [true, true, false]);
     }
 

@@ -69,10 +69,12 @@ pub struct ServerConfig {
     /// The mode of the web console at `/console`, or `None` to disable the console. The console
     /// works only if the JSON gateway is enabled.
     pub console: Option<balsa_console::Mode>,
-    /// The host names that HTTP requests may use, without ports. An empty list allows every host.
+    /// The host names that HTTP requests may use, without ports. `*` allows every host. So
+    /// does an empty list, except that without authentication and TLS, a browser must use an IP
+    /// address, a local name, or the host of an advertised client URL.
     pub allowed_hosts: Vec<String>,
-    /// The allowed CORS origins, such as `http://example.com:8080`. An empty list allows every
-    /// origin.
+    /// The allowed CORS origins, such as `http://example.com:8080`. `*` allows every origin. An
+    /// empty list allows every origin while authentication is enabled, and none otherwise.
     pub allowed_origins: Vec<String>,
     /// The keys for JSON Web Tokens. With `None`, logins get etcd's `simple` tokens.
     pub jwt: Option<Jwt>,

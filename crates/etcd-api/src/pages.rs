@@ -15,7 +15,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::routing::any;
 use balsa_http_server::Call;
 use balsa_kv_service::server::Backend;
-use balsa_kv_service::{Cause, Condition, Consistency, Error};
+use balsa_kv_service::{Cause, Consistency, Diagnosis, Error};
 use balsa_kv_statemachine::standby::StandbyError;
 use balsa_kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
 use balsa_raft_core::RoleName;
@@ -28,6 +28,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Mutex;
 
+use crate::condition;
 use crate::metrics::Metrics;
 use crate::{debug_vars, redirect, status, version};
 
@@ -86,19 +87,8 @@ impl PageState {
         self.backend.check_ready().map_err(|reason| status::not_ready(reason).message().to_owned())
     }
 
-    /// Fails if the member's data is damaged, its disk hangs, or it is a lagging read replica.
-    /// Clients should avoid such a member.
-    ///
-    /// This check is needed because a test read of one key can succeed despite damaged data or a
-    /// hung disk.
-    fn check_condition(&self) -> Result<(), String> {
-        let reason = match self.backend.cluster().replica().diagnosis().condition {
-            Condition::Serving => return Ok(()),
-            Condition::OutOfService | Condition::Unfit(Cause::Damage) => status::DAMAGE,
-            Condition::Unfit(_) => status::HUNG_DISK,
-            Condition::Lagging => "this read replica is cut off or far behind",
-        };
-        Err(reason.to_owned())
+    fn diagnosis(&self) -> Diagnosis {
+        self.backend.cluster().replica().diagnosis()
     }
 
     /// The active alarms that this member knows of.
@@ -353,7 +343,7 @@ async fn check_health(
             return Err("RAFT NO LEADER".to_owned());
         }
         pages.check_ready()?;
-        pages.check_condition()?;
+        condition::check_health(&pages.diagnosis())?;
         // Only the linearizable check fails on a standby. Liveness probes use the serializable
         // check, and must pass.
         if pages.backend.maintenance().is_standby() {
@@ -381,7 +371,7 @@ pub(crate) async fn read_one_key(pages: &PageState, consistency: Consistency) ->
 /// `/readyz`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum HealthCheck {
-    /// The alarm CORRUPT is not raised.
+    /// The alarm CORRUPT is not raised, and the node has found no damage in its data.
     DataCorruption,
     /// The node can read its local state.
     SerializableRead,
@@ -467,7 +457,7 @@ async fn run_checks(
 
         pages.metrics.count_check(probe, name, result.is_ok());
         match result {
-            Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),
+            Ok(()) => lines.push_str(&format!("[+]{name} {}\n", check.describe_pass(pages))),
             Err(reason) => {
                 is_healthy = false;
                 lines.push_str(&format!("[-]{name} failed: {reason}\n"));
@@ -498,21 +488,34 @@ impl HealthCheck {
         }
     }
 
+    /// Returns `ok`, or why the check has passed although it cannot say that.
+    fn describe_pass(self, pages: &PageState) -> &'static str {
+        match self {
+            HealthCheck::DataCorruption if pages.diagnosis().causes.contains(&Cause::Damage) => {
+                "tolerated: the member's data is damaged, but the cluster needs this member"
+            }
+            HealthCheck::DataCorruption if pages.check_ready().is_err() => "not checked yet",
+            _ => "ok",
+        }
+    }
+
     async fn run(self, pages: &PageState) -> Result<(), String> {
         match self {
             HealthCheck::DataCorruption => {
                 let alarms = pages.alarms().await;
                 if alarms.iter().any(|alarm| alarm.kind == AlarmKind::CORRUPT) {
-                    Err("alarm activated: CORRUPT".to_owned())
-                } else {
-                    Ok(())
+                    return Err("alarm activated: CORRUPT".to_owned());
+                }
+                match condition::check_clients_may_stay(&pages.diagnosis()) {
+                    Err(condition::DAMAGE) => Err(condition::DAMAGE.to_owned()),
+                    _ => Ok(()),
                 }
             }
             HealthCheck::SerializableRead => read_one_key(pages, Consistency::Serializable)
                 .await
                 .map_err(|error| status::message(&error)),
             HealthCheck::LinearizableRead => {
-                pages.check_condition()?;
+                condition::check_clients_may_stay(&pages.diagnosis())?;
                 let read = read_one_key(pages, Consistency::Linearizable).await;
                 read.map_err(|error| status::message(&error))
             }

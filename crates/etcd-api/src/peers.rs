@@ -16,7 +16,7 @@ pub(crate) struct PeerResponder(pub Arc<Metrics>);
 
 impl PeerHandler for PeerResponder {
     fn status(&self, backend: &Backend) -> Bytes {
-        member_status(&backend.maintenance().status(), &self.0).encode_to_vec().into()
+        member_status(backend, &self.0).encode_to_vec().into()
     }
 
     fn receive_timeline(&self, report: Bytes) -> Result<Bytes, PeerError> {

@@ -160,6 +160,7 @@ impl Routers {
         let access = AccessPolicy {
             hosts: options.allowed_hosts.clone(),
             origins: options.allowed_origins.clone(),
+            backend: backend.clone(),
         };
         let http = http
             .fallback_service(fallback.clone())

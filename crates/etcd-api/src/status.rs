@@ -13,11 +13,6 @@ use balsa_raft_net::ChangeRejection;
 use balsa_raft_runtime::NotReady;
 use tonic::{Code, Status};
 
-/// The error that health probes and `Maintenance.Status` report if the member cannot fsync its log.
-pub(crate) const HUNG_DISK: &str = "the log's disk hangs";
-/// The error that health probes report if the member's data is damaged.
-pub(crate) const DAMAGE: &str = "the member's data is damaged";
-
 /// The status for a store error.
 pub(crate) fn from_error(error: Error) -> Status {
     Status::new(code(&error), message(&error))

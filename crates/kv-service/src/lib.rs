@@ -71,7 +71,7 @@ pub use balsa_raft_runtime::{Cause, Condition, Diagnosis};
 pub use client::{
     Auth, AuthConfig, Backup, Client, ClientLimits, Cluster, Consistency, ElectionObserver,
     FormatVersions, Header, LeaseCounts, LeaseGuard, LeaseTime, LockGuard, Maintenance,
-    NodeActivity, NodeStatus, RootPassword, Watch,
+    NodeActivity, NodeStatus, RootPassword, UnusableRoot, Watch,
 };
 pub use error::{Error, SharedError};
 pub use memory::MemoryLimit;

@@ -112,7 +112,7 @@ impl KvService {
 
         // Run Raft. The node dials its peers, but accepts no calls yet.
         let (revision, keys) = (reader.view().revision(), reader.view().key_count());
-        let started = recovered.run(state_access(&store, &reader)).await?;
+        let started = recovered.run(state_access(&store, &reader, &config)).await?;
         store.observe_damage(started.node.handle.damage_observer());
         log_start(&started, &config, revision, keys);
         if let Some(bump) = &bump
@@ -203,12 +203,15 @@ async fn compare_with_peers(
     }
 }
 
-fn state_access(store: &Arc<dyn StateStore>, reader: &KvReader) -> StateAccess {
+fn state_access(store: &Arc<dyn StateStore>, reader: &KvReader, config: &KvConfig) -> StateAccess {
     let measured = Arc::clone(store);
     let scrubbed = Arc::clone(store);
     let reader = reader.clone();
     StateAccess {
-        records: Arc::new(PublishedMembers(reader.clone())),
+        records: Arc::new(PublishedMembers {
+            reader: reader.clone(),
+            has_root_password: config.root_password.is_some(),
+        }),
         space_needs: Some(Box::new(move || space_needs(&*measured, &reader))),
         files: Box::new(move || scrubbed.checksummed_files()),
     }
@@ -230,9 +233,14 @@ fn spawn_jobs(backend: &Backend, reader: KvReader, name: String, config: KvConfi
     corruption_checks.run(&backend.inner);
 
     let runtime = &backend.inner.runtime;
-    runtime.spawn(publish(backend.clone(), MemberAttributes { name, client_urls }));
-    if let Some(password) = root_password {
-        runtime.spawn(backend.clone().ensure_root(password));
+    let publication = publish(backend.clone(), MemberAttributes { name, client_urls });
+    let executor = runtime.clone();
+    let start_publishing = move || drop(executor.spawn(publication));
+    match root_password {
+        Some(password) => {
+            runtime.spawn(backend.clone().apply_root_password(password, start_publishing));
+        }
+        None => start_publishing(),
     }
     if let Some(setting) = auto_compaction {
         runtime.spawn(compact_automatically(backend.clone(), reader, setting));

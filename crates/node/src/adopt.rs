@@ -30,7 +30,7 @@
 use std::fs;
 use std::path::Path;
 
-use balsa_kv_statemachine::backup::EtcdMember;
+use balsa_kv_statemachine::backup::{BackupAuth, EtcdMember};
 use balsa_raft_core::NodeId;
 use balsa_raft_net::PeerAddress;
 use balsa_raft_runtime::directory::{DataDir, Owner, PendingOperation, Restore};
@@ -40,6 +40,11 @@ use serde_json::Value;
 use crate::builder::NodeBuilder;
 use crate::etcd_files::{ADOPTED_DATABASE, ETCD_DATABASE, ETCD_WAL, create_guard, exists};
 use crate::restore::{ClusterRole, RestoreError, RestoreReport, open_unused, read_complete_member};
+
+const AMBIGUOUS_PASSWORD: &str = "etcd has authentication disabled, and has ignored the root \
+    password that is set, for example in ETCD_ROOT_PASSWORD. Nothing was changed. To go on serving \
+    clients without a login, set no root password. To require a login, start etcd again and run \
+    `etcdctl auth enable` first";
 
 impl NodeBuilder {
     /// Converts etcd's data in the data directory, if it comes from `etcdutl snapshot restore` or
@@ -52,7 +57,8 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// [`RestoreError::Source`] if writes could be lost or etcd is still running, or
+    /// [`RestoreError::Source`] if writes could be lost, if etcd is still running, or if it has
+    /// authentication disabled although a root password is set.
     /// [`RestoreError::Node`] if the data directory cannot be written.
     pub fn adopt_etcd_data(
         &self,
@@ -78,10 +84,17 @@ impl NodeBuilder {
             ))
         })?;
 
+        if self.kv.root_password.is_some() {
+            let auth = BackupAuth::read(&database).map_err(|error| rejected(error.to_string()))?;
+            if !auth.is_enabled {
+                return Err(rejected(AMBIGUOUS_PASSWORD.to_owned()));
+            }
+        }
+
         let restore = Restore::convert(&self.settings)?;
         tracing::info!(from = %path.display(), "adopting etcd's data");
-        let role = ClusterRole::Primary { revision_bump: 0 };
-        let imported = self.import(&restore, owner, &path, &database, role)?;
+        let importer = self.importer(ClusterRole::Primary { revision_bump: 0 })?;
+        let imported = self.import(&restore, owner, &path, &database, &importer)?;
 
         let adopted = root.join(ADOPTED_DATABASE);
 

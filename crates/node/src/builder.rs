@@ -191,6 +191,10 @@ impl NodeSettingNames {
             add_member: |member| {
                 format!("`Cluster::member_add` with {}", member.peer_urls.join(","))
             },
+            credential: "root's current password with `NodeBuilder::root_password`",
+            add_learner: |member| {
+                format!("`Cluster::member_add` as a learner with {}", member.peer_urls.join(","))
+            },
             ..balsa_raft_runtime::SettingNames::BUILDER_METHODS
         },
         data_dir: "`NodeBuilder::data_dir`",
@@ -407,14 +411,18 @@ impl NodeBuilder {
         self
     }
 
-    /// Sets the initial password of the user `root`. Use the same password on all members.
+    /// Sets the password of the user `root`. Use the same password on all members.
     ///
-    /// If the store has no user `root`, the node creates that user and enables authentication
-    /// before it becomes [ready](crate::Client::wait_until_ready).
+    /// A cluster that is created or restored with a root password has authentication enabled before
+    /// any node is [ready](crate::Client::wait_until_ready), and so has a standby after its
+    /// promotion. An existing `root` keeps its password.
     ///
-    /// An existing `root` is left as it is. The node logs a warning if that user has another
-    /// password, or if authentication is disabled.
+    /// In a cluster that was created without one, the node is not ready until somebody has
+    /// [enabled](crate::auth::Auth::enable) authentication.
+    ///
+    /// With authentication enabled, the password also lets this node [join](NodeBuilder::join).
     pub fn root_password(mut self, password: Option<RootPassword>) -> NodeBuilder {
+        self.settings.credential = password.clone().map(|password| Arc::new(password) as _);
         self.kv.root_password = password;
         self
     }

@@ -159,7 +159,12 @@ impl InitialState for InitialArchive {
                 log("the archive is empty: this is a first installation");
                 Ok(Availability::Ready)
             }
-            RebuildState::Restored => Ok(Availability::Ready),
+            RebuildState::Restored => {
+                let rebuild = self.rebuild();
+                let database = rebuild.database().ok_or_else(|| self.unusable(NEEDS_JOIN))?;
+                self.importer.check_root(database).map_err(|why| self.unusable(why))?;
+                Ok(Availability::Ready)
+            }
         }
     }
 

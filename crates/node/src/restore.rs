@@ -16,11 +16,11 @@ use std::sync::Mutex;
 use std::thread;
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
-use balsa_kv_service::MemoryLimit;
-use balsa_kv_statemachine::Revision;
+use balsa_kv_service::{MemoryLimit, RootPassword};
 use balsa_kv_statemachine::backup::{
-    BackupError, EtcdMember, ImportedStore, import, import_standby,
+    BackupAuth, BackupError, EtcdMember, ImportedStore, import, import_standby,
 };
+use balsa_kv_statemachine::{AlarmKind, Revision};
 use balsa_panics::lock;
 use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
 use balsa_raft_net::Caller;
@@ -73,6 +73,9 @@ pub struct RestoreReport {
     /// How many keys referred to a lease that is not in the backup. They are restored without a
     /// lease.
     pub keys_of_missing_leases: u64,
+    /// Whether the backup has the alarm `CORRUPT`. The cluster then rejects writes until that alarm
+    /// is cleared.
+    pub has_corruption_alarm: bool,
 }
 
 /// Why a restore failed.
@@ -123,7 +126,8 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// [`RestoreError::Source`] if the backup is missing, damaged or in use. [`RestoreError::Node`]
+    /// [`RestoreError::Source`] if the backup is missing, damaged or in use, or if the
+    /// [root password](NodeBuilder::root_password) cannot protect it. [`RestoreError::Node`]
     /// if a setting is invalid, or the data directory is not empty or cannot be written.
     pub fn restore(
         self,
@@ -165,7 +169,9 @@ impl NodeBuilder {
     ) -> Result<RestoreReport, RestoreError> {
         let settings = &self.settings;
         let owner = settings.bootstrap_owner()?;
-        let OpenBackup { path, file, checked } = backup;
+        let OpenBackup { path, mut file, checked } = backup;
+        let importer = self.importer(role)?;
+        importer.check_root(&mut file).map_err(|why| unusable(&path, why))?;
         let file = ProgressReader::new(file, progress).map_err(|error| unusable(&path, error))?;
 
         let data_dir = &settings.data_dir;
@@ -177,7 +183,7 @@ impl NodeBuilder {
         // Checking the SHA-256 takes half as long as the import, so the two run in parallel.
         let (hash, imported) = thread::scope(|scope| {
             let hash = scope.spawn(|| checked.as_ref().map_or(Ok(()), HashedBytes::check));
-            let imported = self.import(&restore, owner, &path, file, role);
+            let imported = self.import(&restore, owner, &path, file, &importer);
             (hash.join().unwrap_or_else(|panic| resume_unwind(panic)), imported)
         });
 
@@ -207,9 +213,8 @@ impl NodeBuilder {
         owner: Owner,
         path: &Path,
         file: impl Read + Seek,
-        role: ClusterRole,
+        importer: &Importer,
     ) -> Result<Imported, RestoreError> {
-        let importer = self.importer(role)?;
         let membership = owner.bootstrap.membership.clone();
 
         restore.write_snapshot(|snapshots, temporary| {
@@ -230,6 +235,7 @@ impl NodeBuilder {
                 leases: view.lease_count(),
                 users: view.auth().users().count() as u64,
                 keys_of_missing_leases: store.keys_of_missing_leases,
+                has_corruption_alarm: view.alarms().is_raised(AlarmKind::CORRUPT),
             };
             Ok(Imported { covered, owner: Owner { cluster, ..owner }, seed: importer.seed, report })
         })
@@ -238,6 +244,7 @@ impl NodeBuilder {
     pub(crate) fn importer(&self, role: ClusterRole) -> Result<Importer, StartError> {
         Ok(Importer {
             role,
+            root_password: self.kv.root_password.clone(),
             memory_limit: self.kv.memory_limit,
             in_memory: self.in_memory,
             seed: self.settings.random()?,
@@ -273,12 +280,20 @@ pub(crate) enum ClusterRole {
 /// Turns a database in etcd's format into a Raft snapshot.
 pub(crate) struct Importer {
     role: ClusterRole,
+    root_password: Option<RootPassword>,
     memory_limit: MemoryLimit,
     in_memory: bool,
     seed: u64,
 }
 
 impl Importer {
+    /// Checks that the root password, if there is one, will protect the restored cluster.
+    pub(crate) fn check_root(&self, database: impl Read + Seek) -> Result<(), String> {
+        let Some(password) = &self.root_password else { return Ok(()) };
+        let auth = BackupAuth::read(database).map_err(|error| error.to_string())?;
+        password.check_backup(&auth).map_err(|error| error.to_string())
+    }
+
     /// Imports the database into a state store in the directory `temporary`, then writes the
     /// contents of that store to `snapshots` as a Raft snapshot.
     pub(crate) fn write(
@@ -302,6 +317,13 @@ impl Importer {
                 import_standby(database, store, membership, origin.clone())
             }
         }?;
+
+        if imported.machine.reader().alarms().is_raised(AlarmKind::CORRUPT) {
+            tracing::warn!(
+                "the restored data has the alarm CORRUPT, so the cluster rejects writes. If the \
+                 data is right, run `kvctl alarm disarm`"
+            );
+        }
 
         let mut sink = snapshots.create()?;
         let covered = imported.machine.prepare_snapshot()?.run(sink.as_mut())?;
@@ -375,6 +397,7 @@ impl InitialState for InitialBackup {
         let file = self.open()?;
         let checked = file.try_clone().and_then(|file| HashedBytes::File(file).check());
         checked.map_err(|error| self.unusable(error))?;
+        self.importer.check_root(&file).map_err(|why| self.unusable(why))?;
         *lock(&self.verified) = Some(file);
         Ok(())
     }

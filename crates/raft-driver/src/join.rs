@@ -376,6 +376,26 @@ pub fn decide(request: &JoinRequest, context: Bytes, cluster: LeaderView<'_>) ->
     steps.map_or_else(Decision::Respond, Decision::Change)
 }
 
+/// Whether granting a request would admit a node that the cluster does not expect. Only such a node
+/// may have to show a credential.
+///
+/// The cluster expects its members, and a node at the address of a member that has never started.
+/// An operator has added that member, or it is the successor of a damaged one.
+pub fn is_stranger(
+    request: &JoinRequest,
+    membership: &Membership,
+    members: &[MemberStatus],
+) -> bool {
+    let awaits_node = |member: &MemberStatus| {
+        let recorded = membership.members.get(&member.id);
+        recorded.is_some_and(|recorded| recorded.storage_id.is_none())
+            && shares_url(member, request)
+    };
+    let is_known = membership.members.contains_key(&request.member)
+        || membership.removed.contains(&request.member);
+    request.log_end == Some(Index::ZERO) && !is_known && !members.iter().any(awaits_node)
+}
+
 /// Checks whether a read replica has been evicted, or must be evicted now. An evicted replica
 /// rejoins with a fresh copy of the data. Returns `None` if the request can be handled normally.
 ///
@@ -689,6 +709,7 @@ impl Joiner {
             JoinStatus::NotLeader
             | JoinStatus::Busy
             | JoinStatus::NoQuorum
+            | JoinStatus::NoCredential
             | JoinStatus::OtherLearners => JoinAction::Wait,
             // Give up only after three election timeouts. A member that has just died still looks
             // alive for one election timeout, and for a second one if a new leader is elected in

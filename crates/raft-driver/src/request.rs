@@ -293,6 +293,11 @@ impl<C> PendingCalls<C> {
         self.calls.get_mut(&call).map(|(caller, _)| caller)
     }
 
+    /// Whether any pending request has a command.
+    pub fn has_commands(&self) -> bool {
+        self.bytes > 0
+    }
+
     /// The number of pending requests.
     pub fn count(&self) -> u64 {
         self.calls.len() as u64

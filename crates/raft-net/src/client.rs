@@ -14,8 +14,8 @@ use crate::codec::{DecodeError, calls};
 use crate::handshake::{HandshakeError, PROTOCOL_VERSION};
 use crate::lineage::Lineage;
 use crate::members::{
-    ChangeFailure, ChangeOutcome, JoinRequest, JoinStatus, MemberChange, MemberRecord,
-    MemberStatus, NodeReport,
+    ChangeFailure, ChangeOutcome, JoinRequest, JoinResponse, JoinStatus, MemberChange,
+    MemberRecord, NodeReport,
 };
 use crate::service::{CHANGE_MEMBERS, INQUIRE, JOIN, MEMBERS};
 use crate::transport::{Peer, PeerError, Target, Transport};
@@ -114,7 +114,7 @@ impl PeerClient {
         to: Target<'_>,
         request: JoinRequest,
         timeout: Duration,
-    ) -> Result<(JoinStatus, Vec<MemberStatus>), PeerError> {
+    ) -> Result<JoinResponse, PeerError> {
         let request = encode(&calls::join_to_wire(request));
         let reply = self.send(to, JOIN, request, timeout).await?;
         let reply: wire::JoinReply = decode(reply)?;
@@ -124,7 +124,8 @@ impl PeerClient {
         }
 
         let status = JoinStatus::try_from(reply.status())?;
-        Ok((status, calls::members_from_wire(reply.members)?))
+        let members = calls::members_from_wire(reply.members)?;
+        Ok(JoinResponse { status, members, challenge: reply.challenge })
     }
 
     /// Asks the leader to make a membership change within `timeout`.

@@ -10,7 +10,7 @@ use crate::codec::micros;
 
 /// A disk counts as hung if a write to the log has been pending for this long. Clients' calls have
 /// timed out by then.
-const HUNG_AFTER: Duration = Duration::from_secs(5);
+pub const HUNG_AFTER: Duration = Duration::from_secs(5);
 
 /// A member's measurements of its own health. The default value is used for a member that has not
 /// reported yet.
@@ -22,6 +22,8 @@ pub struct HealthReport {
     pub is_state_damaged: bool,
     /// Whether the member has replaced a damaged member, and is not a voter yet.
     pub is_repairing: bool,
+    /// Whether the member knows that its writes do not commit.
+    pub is_stalled: bool,
     /// Whether the member's disk is too full for more data.
     pub is_low_on_disk: bool,
     /// How many more bytes the member's state may write to disk; `None` if there is no limit.
@@ -86,6 +88,7 @@ impl HealthReport {
             is_damaged: self.is_damaged,
             is_state_damaged: self.is_state_damaged,
             is_repairing: self.is_repairing,
+            is_stalled: self.is_stalled,
             is_low_on_disk: self.is_low_on_disk,
             spare_bytes: self.spare_bytes,
             disk_pressure,
@@ -109,6 +112,7 @@ impl HealthReport {
             is_damaged: health.is_damaged,
             is_state_damaged: health.is_state_damaged,
             is_repairing: health.is_repairing,
+            is_stalled: health.is_stalled,
             is_low_on_disk: health.is_low_on_disk,
             spare_bytes: health.spare_bytes,
             disk_pressure: disk_pressure.map(|disk_pressure| DiskPressure {

@@ -74,12 +74,12 @@ pub use frame::{
 pub use handshake::{
     HandshakeError, HandshakeResponse, Hello, Identity, PROTOCOL_VERSION, StorageRecords,
 };
-pub use health::{DiskPressure, HealthReport};
+pub use health::{DiskPressure, HUNG_AFTER, HealthReport};
 pub use lineage::{Application, Epoch, InvalidEpoch, Lineage};
 pub use members::{
     Caller, ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, EmptyNode,
-    JoinRequest, JoinStatus, MemberChange, MemberRecord, MemberStatus, NodeReport, ReplicaProgress,
-    member_label,
+    JoinRequest, JoinResponse, JoinStatus, MemberChange, MemberRecord, MemberStatus, NodeReport,
+    ReplicaProgress, member_label,
 };
 pub use service::{ApplicationService, MemberService, Page, PeerService};
 pub use transport::{

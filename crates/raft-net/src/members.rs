@@ -7,6 +7,7 @@
 use std::fmt;
 
 use balsa_raft_core::{HistoryMark, Incarnation, Index, Membership, NodeId, Term};
+use bytes::Bytes;
 
 use crate::lineage::{Application, Lineage};
 
@@ -242,6 +243,20 @@ pub struct JoinRequest {
     /// What the node has received so far, if it is a read replica. Other nodes send
     /// `ReplicaProgress::default()`.
     pub progress: ReplicaProgress,
+    /// The node's answer to [`JoinResponse::challenge`], which is empty if it has no answer yet.
+    /// `None` if the node cannot answer challenges at all.
+    pub proof: Option<Bytes>,
+}
+
+/// What a member responds to a [`JoinRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct JoinResponse {
+    /// The outcome.
+    pub status: JoinStatus,
+    /// The members that the responder knows. One of them may be the leader.
+    pub members: Vec<MemberStatus>,
+    /// With [`JoinStatus::NoCredential`], what the node needs to prove that it has the credential.
+    pub challenge: Bytes,
 }
 
 /// What a read replica has received from its voters.
@@ -268,7 +283,7 @@ pub struct Caller {
     pub read_replica: Option<(String, ReplicaProgress)>,
 }
 
-/// The response to a [`JoinRequest`].
+/// The outcome of a [`JoinRequest`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum JoinStatus {
     /// The node is a voter, and the membership has its current address.
@@ -312,6 +327,8 @@ pub enum JoinStatus {
     /// The node's log lacks entries that this member has already acknowledged, so its data
     /// directory is an outdated copy.
     RolledBack,
+    /// The cluster admits a new member only with a credential, and the node has not proved one.
+    NoCredential,
 }
 
 /// Describes the status for the log of the joining node.
@@ -349,6 +366,9 @@ impl fmt::Display for JoinStatus {
             JoinStatus::OtherDirectory => {
                 "another data directory is recorded for this member; to replace the member, empty \
                  this node's data directory"
+            }
+            JoinStatus::NoCredential => {
+                "the cluster has authentication enabled, and this node has no valid credential"
             }
             JoinStatus::Invalid => "the name or a peer URL is invalid",
             JoinStatus::OtherToken => {

@@ -38,6 +38,10 @@ pub(crate) const CHANGE_MEMBERS: &str = "ChangeMembers";
 /// The maximum timeout of a membership change.
 const MAX_CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The remedy for a node that cannot answer a challenge. It is sent as an error, which any node logs.
+const ADD_FIRST: &str = "upgrade this node and give it the root password, or let root add it as a \
+    learner with `member add` first";
+
 /// Handles the handshakes and calls that a node's [`Transport`](crate::Transport) receives.
 pub struct PeerService(State);
 
@@ -77,6 +81,11 @@ pub trait MemberService: Send + Sync {
     /// Handles a node's join request. Only the leader makes the membership changes that the request
     /// needs.
     async fn join(&self, request: JoinRequest) -> JoinStatus;
+
+    /// The challenge for a node whose join request gets [`JoinStatus::NoCredential`].
+    fn challenge(&self) -> Bytes {
+        Bytes::new()
+    }
 }
 
 /// The application's own RPCs between members, which bypass the Raft log. For example, a follower
@@ -278,9 +287,20 @@ impl RunningNode {
             return Ok(wire::JoinReply { rejection, ..wire::JoinReply::default() });
         }
 
-        let status = wire::join_reply::Status::from(self.members.join(request).await).into();
+        let answers_challenges = request.proof.is_some();
+        let status = self.members.join(request).await;
+        let challenge = match status {
+            JoinStatus::NoCredential if answers_challenges => self.members.challenge(),
+            JoinStatus::NoCredential => return Err(invalid(format!("{status}: {ADD_FIRST}"))),
+            _ => Bytes::new(),
+        };
         let members = self.members.view().map(|view| view.members).unwrap_or_default();
-        Ok(wire::JoinReply { status, members: calls::members_to_wire(members), rejection: None })
+        Ok(wire::JoinReply {
+            status: wire::join_reply::Status::from(status).into(),
+            members: calls::members_to_wire(members),
+            rejection: None,
+            challenge,
+        })
     }
 
     async fn change(

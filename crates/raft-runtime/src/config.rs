@@ -116,6 +116,11 @@ pub struct ClusterConfig {
     /// A damaged state or snapshot is repaired in place, and does not need this setting.
     pub replace_if_damaged: bool,
 
+    /// Whether this node, as the leader, lets any node join, although the application demands a
+    /// [credential](crate::JoinCredential). Set this on all members, and only if something else
+    /// keeps strangers away from the peer port.
+    pub open_join: bool,
+
     /// The name of the node that may bootstrap the cluster. That node bootstraps only if the nodes
     /// at all addresses in [`join`](Self::join) report an empty directory.
     ///
@@ -179,6 +184,7 @@ impl Default for ClusterConfig {
             read_replica: false,
             instance_id: None,
             replace_if_damaged: false,
+            open_join: false,
             bootstrap_member: None,
             join_existing: false,
             relocate: Vec::new(),
@@ -346,6 +352,16 @@ impl NetworkConfig {
             && self.grpc.listen.iter().all(|(_, encryption)| encryption.is_none())
     }
 
+    /// Whether only callers with a certificate from a trusted CA can use the peer port.
+    pub(crate) fn verifies_peers(&self) -> bool {
+        let is_encrypted = |encryption: &Option<Encryption>| {
+            encryption.is_none_or(|encryption| encryption == Encryption::Required)
+        };
+        self.transport.is_none()
+            && self.grpc.tls.as_ref().is_some_and(|tls| tls.verifies_clients())
+            && self.grpc.listen.iter().all(|(_, encryption)| is_encrypted(encryption))
+    }
+
     pub(crate) fn can_dial_tls(&self) -> bool {
         self.transport.is_some() || self.grpc.tls.is_some()
     }
@@ -364,6 +380,10 @@ impl NetworkConfig {
     /// Whether the peer port rejects plaintext connections. Always false without the `grpc`
     /// feature.
     pub fn requires_tls(&self) -> bool {
+        false
+    }
+
+    pub(crate) fn verifies_peers(&self) -> bool {
         false
     }
 

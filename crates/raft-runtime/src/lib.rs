@@ -26,6 +26,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod config;
+mod credential;
 mod damage;
 pub mod directory;
 pub mod environment;
@@ -51,6 +52,7 @@ mod watermark;
 mod workers;
 
 pub use balsa_raft_net::DiskPressure;
+pub use credential::{Clearance, JoinCredential};
 pub use damage::ReplacementOutcome;
 pub use directory::DataDir;
 pub use error::{

@@ -26,6 +26,8 @@ pub enum Bug {
     GivesUpVerification,
     /// The only member starts although its log has lost its end, and its directory is no copy.
     ForgetsLostTail,
+    /// A node joins without a credential, although authentication is enabled.
+    AdmitsStrangers,
 }
 
 impl Bug {
@@ -40,6 +42,7 @@ impl Bug {
             Bug::RejoinsAfterRestart => "rejoins-after-restart",
             Bug::GivesUpVerification => "gives-up-verification",
             Bug::ForgetsLostTail => "forgets-lost-tail",
+            Bug::AdmitsStrangers => "admits-strangers",
         }
     }
 
@@ -54,6 +57,7 @@ impl Bug {
             Bug::RejoinsAfterRestart => 85,
             Bug::GivesUpVerification => 87,
             Bug::ForgetsLostTail => 89,
+            Bug::AdmitsStrangers => 90,
         }
     }
 }

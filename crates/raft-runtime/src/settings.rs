@@ -9,6 +9,7 @@ use balsa_raft_core::{Config, Incarnation, NodeId, SnapshotMeta};
 use balsa_raft_net::{Application, PeerAddress, PeerClient, Transport};
 
 use crate::config::{ClusterConfig, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig};
+use crate::credential::JoinCredential;
 use crate::directory::{DataDir, MEMBER, Owner};
 use crate::environment::BoxFuture;
 use crate::environment::Executor;
@@ -61,6 +62,8 @@ pub struct Settings {
     /// The source of the snapshot with which a new cluster begins. If this is `None`, a new
     /// cluster's log begins at index 0.
     pub initial_state: Option<Arc<dyn InitialState>>,
+    /// The secret with which the node joins a cluster that demands one.
+    pub credential: Option<Arc<dyn JoinCredential>>,
     /// Whether the node listens at its own address even if it has no peers yet, so that others can
     /// join it.
     pub listens_at_own_urls: bool,
@@ -112,6 +115,10 @@ pub struct SettingNames {
     /// Returns the instructions for adding the given member to a running cluster, for use in an
     /// error message.
     pub add_member: fn(&InitialMember) -> String,
+    /// How to give a node its [credential](Settings::credential).
+    pub credential: &'static str,
+    /// Like [`SettingNames::add_member`], for a learner.
+    pub add_learner: fn(&InitialMember) -> String,
 }
 
 impl SettingNames {
@@ -135,6 +142,8 @@ impl SettingNames {
             )
         },
         add_member: |member| format!("`add_member` with {}", member.peer_urls.join(",")),
+        credential: "a credential",
+        add_learner: |member| format!("a learner at {}", member.peer_urls.join(",")),
     };
 }
 
@@ -152,6 +161,7 @@ impl Default for Settings {
             former_application: None,
             known_versions: 1..=1,
             initial_state: None,
+            credential: None,
             listens_at_own_urls: false,
             request_timeout: Settings::default_request_timeout(&RaftConfig::default()),
             names: &SettingNames::BUILDER_METHODS,
@@ -288,6 +298,20 @@ impl Settings {
             .filter(|url| !self.cluster.addresses.contains(url))
             .cloned()
             .collect()
+    }
+
+    /// What the operator can do if a cluster refuses this node for lack of a credential.
+    pub(crate) fn credential_remedy(&self) -> String {
+        let remedy = format!("give this node {}", self.names.credential);
+        if self.cluster.read_replica {
+            return remedy;
+        }
+        let own = InitialMember::new(&self.name, &self.cluster.addresses);
+        format!(
+            "{remedy}. Or, as root, remove the member that this node replaces, if any, and then \
+             add this node: {}",
+            (self.names.add_learner)(&own)
+        )
     }
 
     /// Builds the configuration of the Raft core from these settings.

@@ -248,6 +248,59 @@ pub struct MembersResponse {
     /// CORRUPT for an id that is not a member.
     #[prost(bool, tag = "8")]
     pub is_fenced: bool,
+    /// The alarms that are raised for no current member, except for fences. For example, a restored
+    /// cluster has the alarm CORRUPT of its backup.
+    #[prost(string, repeated, tag = "9")]
+    pub alarms: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// What the other fields say about the cluster's health.
+    #[prost(message, optional, tag = "10")]
+    pub verdict: ::core::option::Option<Verdict>,
+}
+/// Whether a cluster is healthy, and if not, what its operator should do.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Verdict {
+    /// A few words, such as `Healthy` or `No quorum`.
+    #[prost(string, tag = "1")]
+    pub state: ::prost::alloc::string::String,
+    /// How many of the voters respond.
+    #[prost(string, tag = "2")]
+    pub summary: ::prost::alloc::string::String,
+    /// A sentence that says how many more voters may fail; empty if the cluster has no quorum.
+    #[prost(string, tag = "3")]
+    pub tolerance: ::prost::alloc::string::String,
+    /// Whether no problem is critical.
+    #[prost(bool, tag = "4")]
+    pub can_serve: bool,
+    /// The leader, or 0 if there is none.
+    #[prost(uint64, tag = "5")]
+    pub leader: u64,
+    /// The critical problems come first.
+    #[prost(message, repeated, tag = "6")]
+    pub problems: ::prost::alloc::vec::Vec<Problem>,
+}
+/// Something that needs an operator's attention.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Problem {
+    /// Whether it keeps the cluster from serving.
+    #[prost(bool, tag = "1")]
+    pub is_critical: bool,
+    /// The cluster's state if this is its worst problem.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    /// What is wrong, as a clause.
+    #[prost(string, tag = "3")]
+    pub title: ::prost::alloc::string::String,
+    /// What to do, in whole sentences.
+    #[prost(string, tag = "4")]
+    pub advice: ::prost::alloc::string::String,
+    /// The page of the manual with the details.
+    #[prost(string, tag = "5")]
+    pub remedy: ::prost::alloc::string::String,
+    /// The affected member and a few words for its row in a table, unless the problem is the cluster's.
+    #[prost(uint64, tag = "6")]
+    pub member: u64,
+    #[prost(string, tag = "7")]
+    pub label: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Member {
@@ -335,6 +388,11 @@ pub struct MemberStatus {
     pub diagnosis: ::core::option::Option<Diagnosis>,
     #[prost(message, repeated, tag = "21")]
     pub dial_errors: ::prost::alloc::vec::Vec<DialError>,
+    #[prost(message, repeated, tag = "22")]
+    pub expiries: ::prost::alloc::vec::Vec<Expiry>,
+    /// Why the member serves no clients yet; empty once it is ready.
+    #[prost(string, tag = "23")]
+    pub waits_for: ::prost::alloc::string::String,
 }
 /// Nested message and enum types in `MemberStatus`.
 pub mod member_status {
@@ -387,6 +445,18 @@ pub mod member_status {
         }
     }
 }
+/// When the certificate of a port expires, or the first of the CAs that the port trusts.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Expiry {
+    /// `client` or `peer`.
+    #[prost(string, tag = "1")]
+    pub port: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub is_ca: bool,
+    /// By the member's clock; negative if it has expired.
+    #[prost(int64, tag = "3")]
+    pub remaining_seconds: i64,
+}
 /// Reports that this member receives messages from another member, but cannot open a new connection
 /// to that member.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -418,6 +488,9 @@ pub struct Diagnosis {
     /// How long the member's process waits for a CPU when it is ready to run.
     #[prost(uint64, optional, tag = "6")]
     pub scheduling_delay_us: ::core::option::Option<u64>,
+    /// Whether the member knows that its writes do not commit.
+    #[prost(bool, tag = "7")]
+    pub is_stalled: bool,
 }
 /// Nested message and enum types in `Diagnosis`.
 pub mod diagnosis {

@@ -468,6 +468,10 @@ pub struct JoinRequest {
     pub term: u64,
     #[prost(int64, optional, tag = "15")]
     pub state_version: ::core::option::Option<i64>,
+    /// The caller's answer to `JoinReply.challenge`; empty if it has none. A caller that leaves this
+    /// field out cannot answer a challenge, and gets an error instead of `STATUS_NO_CREDENTIAL`.
+    #[prost(bytes = "bytes", optional, tag = "16")]
+    pub proof: ::core::option::Option<::prost::bytes::Bytes>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct JoinReply {
@@ -479,6 +483,10 @@ pub struct JoinReply {
     /// Set instead of the other fields if the caller has a different application, cluster id or epoch.
     #[prost(message, optional, tag = "3")]
     pub rejection: ::core::option::Option<Rejection>,
+    /// With `STATUS_NO_CREDENTIAL`, what the caller needs to prove that it has the credential. The
+    /// application defines the contents.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub challenge: ::prost::bytes::Bytes,
 }
 /// Nested message and enum types in `JoinReply`.
 pub mod join_reply {
@@ -514,6 +522,7 @@ pub mod join_reply {
         Evicted = 16,
         OtherRole = 17,
         Diverged = 18,
+        NoCredential = 19,
     }
     impl Status {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -541,6 +550,7 @@ pub mod join_reply {
                 Self::Evicted => "STATUS_EVICTED",
                 Self::OtherRole => "STATUS_OTHER_ROLE",
                 Self::Diverged => "STATUS_DIVERGED",
+                Self::NoCredential => "STATUS_NO_CREDENTIAL",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -565,6 +575,7 @@ pub mod join_reply {
                 "STATUS_EVICTED" => Some(Self::Evicted),
                 "STATUS_OTHER_ROLE" => Some(Self::OtherRole),
                 "STATUS_DIVERGED" => Some(Self::Diverged),
+                "STATUS_NO_CREDENTIAL" => Some(Self::NoCredential),
                 _ => None,
             }
         }
@@ -632,6 +643,9 @@ pub struct HealthReport {
     /// Whether the damage may affect the snapshots that the sender would send.
     #[prost(bool, tag = "15")]
     pub is_state_damaged: bool,
+    /// Whether the sender knows that its writes do not commit.
+    #[prost(bool, tag = "16")]
+    pub is_stalled: bool,
 }
 /// Nested message and enum types in `HealthReport`.
 pub mod health_report {

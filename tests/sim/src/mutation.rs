@@ -207,6 +207,7 @@ pub const IN_WHOLE_NODES: &[&str] = &[
     "leader-ignores-links",
     // With a script: tests/it/nodes/scenarios.
     "tunnels-to-clone",
+    "admits-strangers",
     "ignores-term-leaders",
     "forgets-lost-tail",
     "repairs-without-quorum",

@@ -9,9 +9,11 @@ use std::time::Duration;
 use balsa_proto::balsa::standby::v1::{
     Claim, Fingerprint, Generation, Halt, Segment, UsersVersion,
 };
+use tokio::time::{Instant, sleep};
 
 use super::{Archive, seal};
-use crate::error::Error;
+use crate::error::{Error, RETRY_BACKOFF};
+use crate::record::SEGMENT_INTERVAL;
 use crate::time::Timestamp;
 
 /// A recorder is considered stopped if it has stored nothing for this many poll intervals.
@@ -94,6 +96,12 @@ impl Head {
         self.poll_interval.saturating_mul(MISSED_POLLS)
     }
 
+    /// Whether the recording has stopped or is far behind, by this machine's clock.
+    pub(crate) fn is_stale(&self) -> bool {
+        // A poll's result waits for the next segment, which then has to be stored.
+        self.time.elapsed() > self.silence() + 2 * SEGMENT_INTERVAL
+    }
+
     /// Removes the operator's approval from the record of a rebuild, so that the approval cannot be
     /// used for a second rebuild.
     pub(crate) fn spend_approval(&mut self) {
@@ -173,6 +181,8 @@ impl Archive {
     /// changed again since then, the recorder halts again. The earlier history stays in the archive
     /// until the retention period has passed.
     ///
+    /// If no recorder has halted yet, this waits for up to four poll intervals.
+    ///
     /// # Errors
     ///
     /// [`Error::Storage`], or [`Error::Rejected`] if no recorder has halted or `seen` is not the
@@ -180,10 +190,14 @@ impl Archive {
     /// correct id.
     pub async fn accept_history(&self, seen: Option<&str>) -> Result<String, Error> {
         self.check_format().await?;
-        let head = self.end().await?.head.unwrap_or_default();
+        let head = self.wait_for_recorder().await?;
         let Some(halt) = head.halt.clone() else {
-            let why = "there is nothing to accept: no recorder has halted";
-            return Err(Error::Rejected(why.to_owned()));
+            let mut why = "there is nothing to accept: no recorder has halted".to_owned();
+            if !head.lockout.is_empty() {
+                why +=
+                    ". The source has rejected the recorder: give that a user with the role root";
+            }
+            return Err(Error::Rejected(why));
         };
 
         let found = head.halted_at().unwrap_or_default();
@@ -210,6 +224,23 @@ impl Archive {
             self.append(Head { halt: Some(Halt { is_accepted: true, ..halt }), ..head }).await?;
         }
         Ok(description)
+    }
+
+    /// Returns the head once a recorder has halted or has stored another segment, or after the time
+    /// that this takes a recorder that has just started.
+    async fn wait_for_recorder(&self) -> Result<Head, Error> {
+        let mut head = self.end().await?.head.unwrap_or_default();
+        let first = head.number;
+        let patience = (MISSED_POLLS + 1) * head.poll_interval.max(SEGMENT_INTERVAL);
+        let deadline = Instant::now() + patience;
+
+        while head.halt.is_none() && head.number == first && Instant::now() < deadline {
+            sleep(RETRY_BACKOFF).await;
+            if !self.segment_numbers(first + 1).await?.is_empty() {
+                head = self.end().await?.head.unwrap_or_default();
+            }
+        }
+        Ok(head)
     }
 
     /// Stores a changed copy of the last head as the next segment.

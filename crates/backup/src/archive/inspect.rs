@@ -95,25 +95,45 @@ impl Archive {
     /// snapshot in the temporary directory.
     ///
     /// If the report lists no problems and has a last revision, the latest recorded write can be
-    /// restored.
+    /// restored. If the source is still in use, also check [`VerifyReport::is_stale`].
     ///
     /// # Errors
     ///
     /// The errors of [`Archive::list`], and [`Error::File`]. Damage is listed in the report, and is
     /// not an error.
     pub async fn verify(&self) -> Result<VerifyReport, Error> {
+        self.verify_with_progress(&mut |_| {}).await
+    }
+
+    /// Like [`Archive::verify`]. `progress` gets the fraction that is done, from 0 to 1.
+    ///
+    /// # Errors
+    ///
+    /// Those of [`Archive::verify`].
+    pub async fn verify_with_progress(
+        &self,
+        progress: &mut dyn FnMut(f64),
+    ) -> Result<VerifyReport, Error> {
         self.check_format().await?;
         let snapshots = self.snapshots().await?;
 
         let head = self.end().await?.head.unwrap_or_default();
-        let is_stale = head.time.elapsed() > head.silence();
+        let is_stale = head.is_stale();
         let mut report =
             VerifyReport { recorded_at: head.time, is_stale, ..VerifyReport::default() };
         report.problems.extend(snapshots.damaged.into_iter().map(|(_, why)| Error::broken(why)));
 
+        // Each snapshot is a step, and so are its segments and the replay.
+        let steps = 2.0 * snapshots.complete.len() as f64 + 1.0;
         let mut intact = Vec::new();
-        for snapshot in snapshots.complete {
-            match self.read_snapshot(&snapshot, |_| Ok(())).await {
+        for (step, snapshot) in snapshots.complete.into_iter().enumerate() {
+            let mut bytes = 0;
+            let count = |part: &[u8]| {
+                bytes += part.len();
+                progress((step as f64 + bytes as f64 / snapshot.bytes as f64) / steps);
+                Ok(())
+            };
+            match self.read_snapshot(&snapshot, count).await {
                 Ok(()) => intact.push(snapshot),
                 Err(problem @ Error::Broken { .. }) => report.problems.push(problem),
                 Err(error) => return Err(error),
@@ -124,10 +144,12 @@ impl Archive {
         for (index, snapshot) in intact.iter().enumerate() {
             let last = intact.get(index + 1).map_or(u64::MAX, |next| next.segment);
             self.verify_segments(snapshot, last, &mut report).await?;
+            progress((steps - (intact.len() - index) as f64) / steps);
         }
 
         if let Some(newest) = intact.last().filter(|_| report.problems.is_empty()) {
-            match self.replay(newest, None, &env::temp_dir(), io::empty(), &mut |_| {}).await {
+            let mut replayed = |fraction| progress((steps - 1.0 + fraction) / steps);
+            match self.replay(newest, None, &env::temp_dir(), io::empty(), &mut replayed).await {
                 Ok(replayed) => {
                     report.last_revision = Some(replayed.replay.revision().0);
                     report.problems.extend(replayed.missing.map(Error::Rejected));
@@ -140,7 +162,8 @@ impl Archive {
             }
         }
 
-        if !head.lockout.is_empty() {
+        // A recorder that has halted has logged in since.
+        if !head.lockout.is_empty() && head.halt.is_none() {
             report.problems.push(Error::Rejected(format!(
                 "the source rejects the recorder ({}), so its later writes are missing: give the \
                  recorder a user or a certificate with the role root",

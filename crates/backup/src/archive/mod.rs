@@ -4,7 +4,7 @@
 //!   balsa-archive                    says what this is, and its format
 //!   segments/NUMBER                  about a second of whole revisions
 //!   snapshots/SEGMENT                a manifest: the snapshot is complete, and SEGMENT precedes it
-//!   parts/SEGMENT-ID-NUMBER          8 MiB of a snapshot in etcd's format, in a Zstandard frame
+//!   parts/SEGMENT-ID-NUMBER          up to 8 MiB of a snapshot in etcd's format, compressed
 //!   reservations/REVISION            a restored cluster may have begun with this revision
 //!   rebuilds/approved-ID-SEGMENT     the member ID may rebuild while SEGMENT is the last one
 //!   rebuilds/superseded-CLUSTER      another cluster has taken this one's place, at least for a time
@@ -91,6 +91,11 @@ pub trait Storage: fmt::Debug + fmt::Display + Send + Sync {
 
     /// Deletes an object if it exists.
     async fn delete(&self, name: &str) -> io::Result<()>;
+
+    /// Whether the storage is known to keep a copy of what is deleted.
+    fn keeps_deleted_objects(&self) -> bool {
+        false
+    }
 }
 
 /// A continuous backup. Clones share the storage.
@@ -127,11 +132,12 @@ pub(crate) struct Snapshots {
 
 impl Archive {
     /// The archive at `s3://BUCKET/PREFIX`, or in a directory. A bucket's endpoint and credentials
-    /// come from the `AWS_*` variables of the environment. This does no I/O.
+    /// come from the `AWS_*` variables of the environment. This does not use the archive yet.
     ///
     /// # Errors
     ///
-    /// [`Error::Rejected`] for any other URL, or for a bucket without the feature `s3`.
+    /// [`Error::Rejected`] for any other URL, for an unusable variable, or for a bucket without the
+    /// feature `s3`.
     pub fn at(location: &str) -> Result<Archive, Error> {
         match location.split_once("://") {
             None => Ok(Archive::in_directory(location)),
@@ -164,6 +170,10 @@ impl Archive {
     /// The archive's location, in the form that [`Archive::at`] accepts.
     pub fn location(&self) -> String {
         self.storage.to_string()
+    }
+
+    pub(crate) fn keeps_deleted_objects(&self) -> bool {
+        self.storage.keeps_deleted_objects()
     }
 
     /// Creates the archive unless it exists, and checks that the storage refuses to overwrite an

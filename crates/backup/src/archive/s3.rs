@@ -1,40 +1,157 @@
 //! An archive in an S3-compatible bucket.
 
-use std::io;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use std::{env, fs, io, iter};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
 use object_store::aws::{AmazonS3, AmazonS3Builder};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
+use tokio::time::timeout;
 
 use super::Storage;
-use crate::error::Error;
+use crate::error::{Error, WrongSetting};
 
 /// How many times a request is retried before its error is reported. The recorder and the standby
 /// have their own retry loops on top of this.
 const MAX_RETRIES: usize = 3;
 
+/// How long the server may be silent. An upload shows no progress, so it gets this time in addition
+/// to what it needs at [`MIN_BYTES_PER_SECOND`].
+const SILENCE: Duration = Duration::from_secs(30);
+const MIN_BYTES_PER_SECOND: u64 = 20_000;
+
+/// The variables that select a source of credentials.
+const CREDENTIALS: [&str; 4] = [
+    "AWS_ACCESS_KEY_ID",
+    "AWS_WEB_IDENTITY_TOKEN_FILE",
+    "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI",
+    "AWS_CONTAINER_CREDENTIALS_FULL_URI",
+];
+
+/// What to do about an error that contains one of these texts. The first match counts. The client
+/// library reveals a response's status only in its messages.
+const REMEDIES: [(&[&str], &str); 7] = [
+    (
+        &["status code: 413", "EntityTooLarge"],
+        "The server or a proxy refuses an object of this size. Raise its limit to 64 MB",
+    ),
+    (
+        &["status code: 501", "status code: 405"],
+        "The server lacks a feature. An archive needs PutObject with `If-None-Match`, GetObject, \
+         ListObjectsV2 and DeleteObject. Upgrade the server, or use a directory",
+    ),
+    (
+        &["incorrectly configured region", "AuthorizationHeaderMalformed"],
+        "Set AWS_REGION to the bucket's region",
+    ),
+    (
+        &["status code: 403", "status code: 401", "InvalidToken", "ExpiredToken"],
+        "Check the credentials in AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and that they may \
+         list, read, write and delete objects in this bucket",
+    ),
+    (&["NoSuchBucket"], "Create the bucket, or correct its name"),
+    (
+        &["UnknownIssuer"],
+        "The server's TLS certificate is from an unknown CA. Name that CA's file in AWS_CA_BUNDLE",
+    ),
+    (&["invalid peer certificate"], "Correct the server's TLS certificate, or AWS_ENDPOINT"),
+];
+
 #[derive(Debug)]
 pub(crate) struct Bucket {
     store: AmazonS3,
+    /// A client without timeouts, because a read timeout would limit the whole upload.
+    uploader: AmazonS3,
     name: String,
     prefix: String,
+    is_versioned: AtomicBool,
 }
 
 impl Bucket {
     /// Configures a client from the `AWS_*` variables. `path` is `BUCKET` or `BUCKET/PREFIX`.
     pub(crate) fn from_environment(path: &str) -> Result<Bucket, Error> {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
-        let retry = RetryConfig { max_retries: MAX_RETRIES, ..RetryConfig::default() };
-        let store = AmazonS3Builder::from_env().with_bucket_name(bucket).with_retry(retry).build();
-        let store = store.map_err(|error| Error::Rejected(format!("s3://{path}: {error}")))?;
-        Ok(Bucket { store, name: bucket.to_owned(), prefix: prefix.to_owned() })
+        let rejected = |why: String| Error::Rejected(format!("s3://{path}: {why}"));
+        check_profile().map_err(rejected)?;
+
+        let options = ClientOptions::new().with_timeout_disabled();
+        let cas = trusted_cas().map_err(rejected)?;
+        let options = cas.into_iter().fold(options, ClientOptions::with_root_certificate);
+
+        let build = |builder: AmazonS3Builder| {
+            builder.with_bucket_name(bucket).build().map_err(|error| rejected(error.to_string()))
+        };
+        let store = build(builder(options.clone().with_read_timeout(SILENCE)))?;
+        let uploader = build(builder(options).with_credentials(store.credentials().clone()))?;
+
+        let (name, prefix) = (bucket.to_owned(), prefix.to_owned());
+        Ok(Bucket { store, uploader, name, prefix, is_versioned: AtomicBool::new(false) })
     }
 
     fn path(&self, name: &str) -> Path {
         Path::from(format!("{}/{name}", self.prefix))
+    }
+}
+
+/// A builder with these options, which the `AWS_*` variables override.
+fn builder(options: ClientOptions) -> AmazonS3Builder {
+    let retry = RetryConfig { max_retries: MAX_RETRIES, ..RetryConfig::default() };
+    let builder = AmazonS3Builder::new().with_client_options(options).with_retry(retry);
+    // Some servers lack bulk deletes.
+    let builder = builder.with_disable_bulk_delete(true);
+
+    let settings = env::vars_os().filter_map(|(name, value)| {
+        let name = name.to_str().filter(|name| name.starts_with("AWS_"))?;
+        Some((name.to_ascii_lowercase().parse().ok()?, value.into_string().ok()?))
+    });
+    settings.fold(builder, |builder, (key, value)| builder.with_config(key, value))
+}
+
+/// Fails if `AWS_PROFILE` is the only choice of credentials. The client would ignore it, and use
+/// the machine's own.
+fn check_profile() -> Result<(), String> {
+    let is_set = |name| env::var_os(name).is_some_and(|value| !value.is_empty());
+    if is_set("AWS_PROFILE") && !CREDENTIALS.into_iter().any(is_set) {
+        let why = "AWS_PROFILE is not supported. Set the variables that `aws configure \
+                   export-credentials --format env` prints, or unset it to use this machine's role";
+        return Err(why.to_owned());
+    }
+    Ok(())
+}
+
+/// The CAs in `AWS_CA_BUNDLE`, which are trusted in addition to the system's.
+fn trusted_cas() -> Result<Vec<Certificate>, String> {
+    let Some(path) = env::var_os("AWS_CA_BUNDLE").filter(|path| !path.is_empty()) else {
+        return Ok(Vec::new());
+    };
+    let invalid = |why: String| format!("AWS_CA_BUNDLE {}: {why}", path.display());
+    let pem = fs::read(&path).map_err(|error| invalid(error.to_string()))?;
+    match Certificate::from_pem_bundle(&pem) {
+        Ok(cas) if cas.is_empty() => Err(invalid("it has no PEM certificate".to_owned())),
+        cas => cas.map_err(|error| invalid(error.to_string())),
+    }
+}
+
+/// Describes an error with all its causes, and with the remedy if there is one. The result is never
+/// `NotFound`, because callers would treat a missing bucket as an empty directory.
+fn explain(error: object_store::Error) -> io::Error {
+    let mut cause = error.to_string();
+    let first = std::error::Error::source(&error);
+    for source in iter::successors(first, |source| source.source()).map(ToString::to_string) {
+        if !cause.contains(&source) {
+            cause = format!("{cause}: {source}");
+        }
+    }
+    // The response's body may have many lines.
+    let cause = cause.split_whitespace().collect::<Vec<_>>().join(" ");
+
+    match REMEDIES.iter().find(|(texts, _)| texts.iter().any(|text| cause.contains(text))) {
+        Some((_, advice)) => io::Error::other(WrongSetting { cause, advice }),
+        None => io::Error::other(cause),
     }
 }
 
@@ -51,18 +168,27 @@ impl Storage for Bucket {
     }
 
     async fn create(&self, name: &str, contents: Bytes) -> io::Result<bool> {
-        match self.store.put_opts(&self.path(name), contents.into(), PutMode::Create.into()).await {
-            Ok(_) => Ok(true),
+        let path = self.path(name);
+        let limit = SILENCE + Duration::from_secs(contents.len() as u64 / MIN_BYTES_PER_SECOND);
+        let upload = self.uploader.put_opts(&path, contents.into(), PutMode::Create.into());
+        let too_slow = |_| io::Error::other(format!("the upload took more than {limit:?}"));
+
+        match timeout(limit, upload).await.map_err(too_slow)? {
+            Ok(written) => {
+                let is_versioned = written.version.is_some_and(|version| version != "null");
+                self.is_versioned.store(is_versioned, Ordering::Relaxed);
+                Ok(true)
+            }
             Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(explain(error)),
         }
     }
 
     async fn get(&self, name: &str) -> io::Result<Option<Bytes>> {
         match self.store.get(&self.path(name)).await {
-            Ok(object) => Ok(Some(object.bytes().await?)),
+            Ok(object) => Ok(Some(object.bytes().await.map_err(explain)?)),
             Err(object_store::Error::NotFound { .. }) => Ok(None),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(explain(error)),
         }
     }
 
@@ -75,14 +201,17 @@ impl Storage for Bucket {
                 .list_with_offset(Some(&prefix), &self.path(&format!("{directory}/{after}"))),
         };
         let files = objects.map_ok(|object| object.location.filename().unwrap_or("").to_owned());
-        // Never return `NotFound`: callers would treat a missing bucket as an empty directory.
-        files.try_collect().await.map_err(io::Error::other)
+        files.try_collect().await.map_err(explain)
     }
 
     async fn delete(&self, name: &str) -> io::Result<()> {
         match self.store.delete(&self.path(name)).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(explain(error)),
         }
+    }
+
+    fn keeps_deleted_objects(&self) -> bool {
+        self.is_versioned.load(Ordering::Relaxed)
     }
 }

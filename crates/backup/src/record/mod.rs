@@ -30,13 +30,17 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
 use crate::Log;
-use crate::archive::{Archive, End, Head};
+use crate::archive::{Archive, End, Head, MISSED_POLLS};
 use crate::cluster::{Cluster, Connector, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
 use crate::time::Timestamp;
 
 pub(crate) use polls::with_hash;
 pub(crate) use session::SEGMENT_INTERVAL;
+
+/// How far a recorder may fall behind its source, on top of a few poll intervals, and still count
+/// as working.
+const MAX_LAG: Duration = Duration::from_secs(60);
 
 /// The settings of a [`Recorder`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +80,25 @@ pub struct RecorderStatus {
     pub written_bytes: u64,
     /// The number of failed attempts.
     pub errors: u64,
+}
+
+impl RecorderStatus {
+    /// Checks that the archive can restore the source's recent writes.
+    ///
+    /// # Errors
+    ///
+    /// A few words that say why it cannot.
+    pub fn check(&self, settings: &RecorderConfig) -> Result<(), &'static str> {
+        if !self.is_recording {
+            Err("not recording")
+        } else if self.snapshot_at == Timestamp::default() {
+            Err("nothing can be restored until a snapshot is complete")
+        } else if self.recorded_at.elapsed() > MISSED_POLLS * settings.poll_interval + MAX_LAG {
+            Err("the archive does not keep up with the source")
+        } else {
+            Ok(())
+        }
+    }
 }
 
 /// Records every revision of a source in an archive.
@@ -194,7 +217,11 @@ impl<'a> Recorder<'a> {
         head.lockout = error.to_string();
         head.users.get_or_insert_default().is_auth_enabled = true;
         head.spend_approval();
-        self.archive.append(head).await
+        match self.archive.append(head).await {
+            // Another recorder is at work, so this one has the wrong settings.
+            Err(Error::SecondRecorder(_)) => Ok(()),
+            appended => appended,
+        }
     }
 
     /// Prunes the archive whenever that is requested. This runs independently of the writes,
@@ -215,11 +242,11 @@ impl<'a> Recorder<'a> {
     /// the recorder has not stored anything yet, it gives up instead.
     async fn retry(&self, retries: &mut Retries<'_>, error: Error) -> Result<(), Error> {
         self.status_mut().errors += 1;
-        let error = match error.advice() {
-            Some(advice) if self.status().written_bytes == 0 => {
-                return Err(Error::Rejected(format!("{error}. {advice}")));
+        let error = match error.with_advice() {
+            Some(message) if self.status().written_bytes == 0 => {
+                return Err(Error::Rejected(message));
             }
-            Some(advice) => Error::Unavailable(format!("{error}. {advice}")),
+            Some(message) => Error::Unavailable(message),
             None => error,
         };
         if matches!(error, Error::Storage { .. }) {

@@ -198,7 +198,12 @@ impl Recorder<'_> {
     /// Records the halt in the archive, so that its readers learn of it, and waits for one poll
     /// interval.
     async fn halt(&self, last: Head, halt: Halt) -> Result<(), Error> {
-        if last.halt.is_none() && last.recorder != self.id {
+        // After a promotion, the archive itself names the new source.
+        let is_promoted = last
+            .claim
+            .is_some_and(|claim| claim.is_promotion && claim.cluster == halt.source_cluster);
+        let is_expected = is_promoted && last.recorder == NO_RECORDER;
+        if last.halt.is_none() && last.recorder != self.id && !is_expected {
             (self.log)(&format!("{}. Checking that no other recorder is running", halt.reason));
             self.check_abandoned(&last).await?;
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use balsa_proto::balsa::standby::v1::SnapshotManifest;
 use balsa_proto::etcdserverpb::SnapshotRequest;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Recorder;
 use super::decision::{SnapshotKind, due_snapshot};
@@ -17,9 +17,14 @@ use crate::error::{Error, RETRY_BACKOFF, Retries};
 use crate::history;
 use crate::time::Timestamp;
 
-/// The size of a part of a snapshot.
-const PART_BYTES: usize = 8 << 20;
-const _: () = assert!(PART_BYTES < MAX_OBJECT_BYTES, "a part can be read");
+/// The smallest and the largest size of a snapshot's parts, except for the last one.
+const MIN_PART_BYTES: usize = 256 << 10;
+const MAX_PART_BYTES: usize = 8 << 20;
+const _: () = assert!(MAX_PART_BYTES < MAX_OBJECT_BYTES, "a part can be read");
+
+/// How long the upload of a part should take. The source is not read meanwhile, and it aborts a
+/// snapshot that is not read for a minute.
+const PART_TIME: Duration = Duration::from_secs(5);
 
 /// The backoff after a failed snapshot. It is long, because each attempt is expensive for the
 /// source.
@@ -115,6 +120,12 @@ impl Recorder<'_> {
         }
         let SnapshotManifest { segment, bytes, revision, .. } = snapshot;
         (self.log)(&format!("snapshot {segment} is complete: {bytes} bytes, revision {revision}"));
+        if !has_taken_one && self.archive.keeps_deleted_objects() {
+            (self.log)(
+                "the bucket has versioning enabled, so expired data stays in it. Add a lifecycle \
+                 rule that deletes noncurrent versions",
+            );
+        }
         self.prune_due.notify_one();
         Ok(())
     }
@@ -152,6 +163,7 @@ impl Recorder<'_> {
             call_within(SCAN_TIMEOUT, maintenance.snapshot(SnapshotRequest {})).await?;
         let mut hash = SnapshotHash::default();
         let mut part = Vec::new();
+        let mut part_bytes = MIN_PART_BYTES;
 
         loop {
             let stalled = |_| Error::Unavailable("the snapshot has stalled".to_owned());
@@ -169,10 +181,12 @@ impl Recorder<'_> {
                 part.extend_from_slice(&chunk.blob);
             }
 
-            if part.len() >= PART_BYTES || (chunk.is_none() && !part.is_empty()) {
+            if part.len() >= part_bytes || (chunk.is_none() && !part.is_empty()) {
                 snapshot.parts += 1;
                 snapshot.bytes += part.len() as u64;
+                let began = Instant::now();
                 let stored = self.archive.write_part(snapshot, snapshot.parts - 1, &part).await?;
+                part_bytes = next_part_bytes(part_bytes, began.elapsed());
                 self.status_mut().written_bytes += stored;
                 part.clear();
             }
@@ -211,6 +225,13 @@ impl Recorder<'_> {
         let found = stored.wait_for(|head| head.as_ref().is_some_and(&condition)).await;
         found.ok().and_then(|head| head.clone()).expect("the recorder owns the sender")
     }
+}
+
+/// Fits the size of the parts to the speed of the archive. The next part of a snapshot may compress
+/// much worse than the last, so the size at most doubles.
+fn next_part_bytes(bytes: usize, took: Duration) -> usize {
+    let factor = PART_TIME.div_duration_f64(took).min(2.0);
+    ((bytes as f64 * factor) as usize).clamp(MIN_PART_BYTES, MAX_PART_BYTES)
 }
 
 async fn check_history(connection: &Connection, head: &Head) -> Result<(), Error> {

@@ -16,7 +16,14 @@ pub(crate) enum BackupCommand {
     /// Lists the revisions and times that can be restored.
     List(ArchiveArg),
     /// Reads the whole archive, and replays it to check that the latest write can be restored.
-    Verify(ArchiveArg),
+    Verify {
+        /// The archive.
+        #[command(flatten)]
+        archive: ArchiveArg,
+        /// Pass even if nothing has been recorded recently, because the cluster is down or lost.
+        #[arg(long)]
+        source_is_gone: bool,
+    },
     /// Deletes the snapshots and segments that are older than --retention. This also works on a
     /// full disk.
     Prune {

@@ -677,6 +677,10 @@ pub(crate) enum SnapshotCommand {
         /// The file, or - for standard output.
         #[arg(value_name = "FILE")]
         words: Vec<OsString>,
+        /// Keep an existing FILE if the cluster has lost the data in it. The command then saves to
+        /// FILE.new, and fails. Use this in scheduled jobs.
+        #[arg(long)]
+        keep_other_history: bool,
     },
     /// Saves a snapshot from standard input. The file appears only once its SHA-256 is verified.
     Receive {
@@ -713,11 +717,23 @@ pub(crate) struct EndpointArgs {
     pub command: Option<EndpointCommand>,
 }
 
+/// An HTTP probe of a member.
+#[derive(Clone, Copy, Debug, clap::ValueEnum)]
+pub(crate) enum Probe {
+    /// Fails if the member needs a restart.
+    Livez,
+    /// Fails if clients are better off at another member.
+    Readyz,
+}
+
 /// The subcommands of `endpoint`.
 #[derive(Clone, Debug, Subcommand)]
 pub(crate) enum EndpointCommand {
-    /// Checks that a linearizable read succeeds and no alarm is active.
+    /// Checks that the member can read and write, and that no alarm is active.
     Health {
+        /// Runs only this HTTP probe instead, which needs no login.
+        #[arg(long)]
+        probe: Option<Probe>,
         /// Ignored, as in etcdctl.
         #[arg(hide = true)]
         words: Vec<OsString>,

@@ -3,13 +3,14 @@
 use balsa_proto::etcdserverpb::alarm_request::AlarmAction;
 use balsa_proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmType, HashKvRequest, RangeRequest, StatusRequest,
+    StatusResponse,
 };
 use tokio::task::LocalSet;
 use tokio::time::Instant;
 
 use super::{member, print_help, print_response};
-use crate::args::{EndpointArgs, EndpointCommand, GlobalFlags};
-use crate::connection::{Connection, RequestKind, run_request};
+use crate::args::{EndpointArgs, EndpointCommand, GlobalFlags, Probe};
+use crate::connection::{Connection, RequestKind, fetch_page, run_request};
 use crate::failure::{ExitKind, Failure};
 use crate::print::{Format, Health, Response, unhealthy};
 use crate::settings::Settings;
@@ -32,10 +33,9 @@ pub(crate) async fn run(globals: &GlobalFlags, args: EndpointArgs) -> Result<(),
     match command {
         EndpointCommand::Status { .. } => status(&settings, endpoints).await,
         EndpointCommand::Hashkv { rev, .. } => hash(&settings, endpoints, rev).await,
+        EndpointCommand::Health { probe, .. } => health(&settings, endpoints, probe).await,
         // `Other` has already returned above.
-        EndpointCommand::Health { .. } | EndpointCommand::Other(_) => {
-            health(&settings, endpoints).await
-        }
+        EndpointCommand::Other(_) => Ok(()),
     }
 }
 
@@ -128,9 +128,14 @@ async fn hash(settings: &Settings, endpoints: Vec<String>, revision: i64) -> Res
     last.map_or(Ok(()), Err)
 }
 
-async fn health(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failure> {
-    let queried = query_all(settings, endpoints, async |settings, endpoint| {
-        check_health(settings, endpoint).await
+async fn health(
+    settings: &Settings,
+    endpoints: Vec<String>,
+    probe: Option<Probe>,
+) -> Result<(), Failure> {
+    let queried = query_all(settings, endpoints, async move |settings, endpoint| match probe {
+        Some(probe) => run_probe(settings, endpoint.concat(), probe).await,
+        None => check_health(settings, endpoint).await,
     });
 
     let mut list: Vec<Health> = queried.await?.into_iter().map(|(_, health)| health).collect();
@@ -140,7 +145,7 @@ async fn health(settings: &Settings, endpoints: Vec<String>) -> Result<(), Failu
     if settings.output.format == Format::Simple {
         for health in &list {
             if let Some(error) = &health.error {
-                terminal::print_error(unhealthy(&health.endpoint, error));
+                terminal::print_error(unhealthy(health, error));
             }
         }
     }
@@ -183,8 +188,31 @@ async fn query_all<T: 'static>(
         .await
 }
 
-/// Checks one endpoint. A linearizable read proves that it has a leader and a quorum, and the
-/// alarms show whether it rejects requests.
+/// Asks one endpoint for the result of an HTTP probe.
+async fn run_probe(settings: &Settings, endpoint: String, probe: Probe) -> Health {
+    let started = Instant::now();
+    let path = match probe {
+        Probe::Livez => "/livez",
+        Probe::Readyz => "/readyz",
+    };
+    let error = match fetch_page(settings, &endpoint, path).await {
+        Ok(page) if page.split(' ').nth(1) == Some("200") => None,
+        Ok(page) if page.starts_with("HTTP/") => {
+            failed_check(&page).or(page.lines().next()).map(str::to_owned)
+        }
+        Ok(_) => Some("the response is not HTTP; does this port need TLS?".to_owned()),
+        Err(error) => Some(error),
+    };
+    Health { endpoint, took: Some(started.elapsed()), error, probe: Some(path) }
+}
+
+/// The first failed check on the page of a probe, as `NAME failed: REASON`.
+pub(crate) fn failed_check(page: &str) -> Option<&str> {
+    page.lines().find_map(|line| line.strip_prefix("[-]"))
+}
+
+/// Checks one endpoint. A linearizable read proves that it has a leader and a quorum. Listing the
+/// alarms proves that it can write its log, and shows whether it rejects requests.
 async fn check_health(settings: &Settings, endpoint: &[String]) -> Health {
     let started = Instant::now();
     let outcome = run_request(settings, endpoint, RequestKind::Read, async |connection| {
@@ -202,16 +230,19 @@ async fn check_health(settings: &Settings, endpoint: &[String]) -> Health {
             let error = match alarms {
                 Ok(alarms) if alarms.is_empty() => None,
                 Ok(alarms) => Some(describe_alarms(&alarms)),
-                Err(_) => Some("Unable to fetch the alarm list".to_owned()),
+                Err(status) => {
+                    terminal::print_note(format_args!("{endpoint}: {}", status.message()));
+                    Some("Unable to fetch the alarm list".to_owned())
+                }
             };
-            Health { endpoint, took: Some(took), error }
+            Health { endpoint, took: Some(took), error, probe: None }
         }
         Err(failure) => {
             if let Some(hint) = &failure.hint {
                 terminal::print_note(hint);
             }
             let error = Some(failure.message().to_owned());
-            Health { endpoint, took: Some(started.elapsed()), error }
+            Health { endpoint, took: Some(started.elapsed()), error, probe: None }
         }
     }
 }
@@ -224,6 +255,34 @@ pub(crate) async fn read(connection: &Connection) -> Result<(), Failure> {
         Err(failure) if failure.message() == "etcdserver: permission denied" => Ok(()),
         other => other.map(|_| ()),
     }
+}
+
+/// An alarm in the errors of a member's status. Unlike a list of alarms, that needs no quorum.
+pub(crate) struct StatusAlarm<'a> {
+    pub name: &'a str,
+    /// The member's id is decimal or hexadecimal, depending on etcd's version.
+    id: &'a str,
+}
+
+impl StatusAlarm<'_> {
+    /// Whether the id of the alarm's member meets a condition.
+    pub(crate) fn has_id(&self, condition: impl Fn(u64) -> bool) -> bool {
+        [10, 16].into_iter().any(|radix| u64::from_str_radix(self.id, radix).is_ok_and(&condition))
+    }
+
+    pub(crate) fn is_fence(&self) -> bool {
+        self.name == "CORRUPT" && self.has_id(balsa_backup::is_fence_id)
+    }
+
+    pub(crate) fn is_corruption(&self) -> bool {
+        self.name == "CORRUPT" && !self.is_fence()
+    }
+}
+
+/// Finds the errors of the form `memberID:1 alarm:NOSPACE`.
+pub(crate) fn alarms_in(status: &StatusResponse) -> impl Iterator<Item = StatusAlarm<'_>> {
+    let alarms = status.errors.iter().filter_map(|error| error.trim().split_once("alarm:"));
+    alarms.map(|(id, name)| StatusAlarm { name, id: id.trim().trim_start_matches("memberID:") })
 }
 
 fn describe_alarms(alarms: &[AlarmMember]) -> String {

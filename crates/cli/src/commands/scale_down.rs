@@ -21,9 +21,9 @@ use super::{bad_arguments, member, monitor_failure};
 use crate::args::{GlobalFlags, ScaleDownArgs};
 use crate::connection::{Connection, RequestKind, Servers};
 use crate::failure::{ExitKind, Failure, RetryPolicy};
-use crate::health::display_name;
 use crate::settings::{Settings, argument_variable};
 use crate::terminal;
+use balsa_health::display_name;
 
 /// Removes the surplus members.
 ///

@@ -6,20 +6,26 @@ use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
+use std::time::Duration;
 
-use balsa_backup::{PartialFile, ProgressBar, SnapshotHash};
-use balsa_proto::etcdserverpb::SnapshotRequest;
-use tokio::time::{Instant, timeout};
+use balsa_backup::{PartialFile, ProgressBar, SnapshotHash, replace_snapshot};
+use balsa_proto::etcdserverpb::{SnapshotRequest, StatusRequest};
+use tokio::time::{Instant, sleep, timeout};
 
+use super::endpoint::{self, alarms_in};
 use super::{bad_arguments, print_help};
 use crate::args::{GlobalFlags, SnapshotCommand};
-use crate::connection::Servers;
-use crate::failure::{ExitKind, Failure};
+use crate::connection::{Connection, Servers};
+use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::settings::Settings;
 use crate::terminal;
 
 /// How messages refer to the file name `-`.
 const STDOUT: &str = "standard output";
+
+/// How long a member may take to find a leader before its snapshot counts as stale.
+const ELECTION_WAIT: Duration = Duration::from_secs(10);
+const READ_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Saves a snapshot. The file gets its final name only after it is complete, verified and synced.
 ///
@@ -29,10 +35,10 @@ pub(crate) async fn run(
     globals: &GlobalFlags,
     command: Option<SnapshotCommand>,
 ) -> Result<(), Failure> {
-    let words = match command {
+    let (words, keeps_other_history) = match command {
         None => return print_help(&["snapshot"], &[]),
         Some(SnapshotCommand::Other(words)) => return Err(unknown_subcommand(&words)),
-        Some(SnapshotCommand::Save { words }) => words,
+        Some(SnapshotCommand::Save { words, keep_other_history }) => (words, keep_other_history),
         Some(SnapshotCommand::Receive { file }) => return receive(&file),
     };
     let [word] = words.as_slice() else {
@@ -51,8 +57,8 @@ pub(crate) async fn run(
     let path = if pipe.is_some() { Path::new(STDOUT) } else { Path::new(word) };
     let saving = async {
         match &pipe {
-            Some(pipe) => download(&settings, pipe, path).await,
-            None => save(&settings, path).await,
+            Some(pipe) => download(&settings, pipe, path, false).await,
+            None => save(&settings, path, keeps_other_history).await,
         }
     };
     // As in etcdctl, the transfer has a timeout only if the flag is given.
@@ -82,11 +88,66 @@ fn unknown_subcommand(words: &[OsString]) -> Failure {
     )
 }
 
+/// Looks for a reason to distrust the member's snapshot. Such a snapshot may be the best that is
+/// left, so it is saved with a warning, but it does not replace a file.
+async fn check_member(
+    settings: &Settings,
+    connection: &Connection,
+    replaced: Option<&Path>,
+) -> Result<(), Failure> {
+    let doubt = if !is_current(settings, connection).await {
+        "the member cannot reach a leader, so its snapshot may be stale and lack acknowledged writes"
+    } else if has_corruption_alarm(connection).await {
+        "the cluster has the alarm CORRUPT, so the snapshot may have wrong data"
+    } else {
+        return Ok(());
+    };
+
+    let Some(path) = replaced else {
+        terminal::print_error(format_args!("Warning: {doubt}"));
+        return Ok(());
+    };
+    Err(Failure::new(ExitKind::Error, format!("{} is kept, because {doubt}", path.display()))
+        .with_hint("use another member, or save to a new file"))
+}
+
+/// Makes the member catch up with its leader, and returns whether it could.
+async fn is_current(settings: &Settings, connection: &Connection) -> bool {
+    let read = async {
+        while endpoint::read(connection)
+            .await
+            .is_err_and(|failure| failure.retry != RetryPolicy::Never)
+        {
+            sleep(READ_BACKOFF).await;
+        }
+    };
+    timeout(ELECTION_WAIT.min(settings.command_timeout.mul_f32(0.8)), read).await.is_ok()
+}
+
+async fn has_corruption_alarm(connection: &Connection) -> bool {
+    let status = connection.maintenance().status(StatusRequest {}).await;
+    status.is_ok_and(|status| alarms_in(status.get_ref()).any(|alarm| alarm.is_corruption()))
+}
+
 /// Writes the snapshot to a temporary file and renames it. Returns the server's version.
-async fn save(settings: &Settings, path: &Path) -> Result<String, Failure> {
-    let file = PartialFile::create(path).map_err(write_failure(path))?;
-    let version = download(settings, file.as_file(), path).await?;
+async fn save(
+    settings: &Settings,
+    path: &Path,
+    keeps_other_history: bool,
+) -> Result<String, Failure> {
+    let replaces = path.metadata().is_ok_and(|old| old.is_file() && old.len() > 0);
+    let mut new = path.as_os_str().to_owned();
+    let must_compare = replaces && keeps_other_history;
+    if must_compare {
+        new.push(".new");
+    }
+
+    let file = PartialFile::create(new.as_ref()).map_err(write_failure(path))?;
+    let version = download(settings, file.as_file(), path, replaces).await?;
     file.persist().map_err(write_failure(path))?;
+    if must_compare {
+        replace_snapshot(path, new.as_ref())?;
+    }
     Ok(version)
 }
 
@@ -99,10 +160,17 @@ fn open_pipe() -> Result<File, Failure> {
     terminal::take_stdout().map_err(write_failure(Path::new(STDOUT)))
 }
 
-/// Writes the snapshot to `output` and verifies it. Returns the server's version.
-async fn download(settings: &Settings, mut output: &File, path: &Path) -> Result<String, Failure> {
+/// Writes the snapshot to `output` and verifies it. Returns the server's version. `replaces` says
+/// whether `path` has an older snapshot.
+async fn download(
+    settings: &Settings,
+    mut output: &File,
+    path: &Path,
+    replaces: bool,
+) -> Result<String, Failure> {
     let deadline = Instant::now() + settings.command_timeout;
     let connection = Servers::new(settings, &settings.endpoints)?.connect(deadline).await?;
+    check_member(settings, &connection, replaces.then_some(path)).await?;
     let mut chunks = connection.maintenance().snapshot(SnapshotRequest {}).await?.into_inner();
 
     let mut hash = SnapshotHash::default();

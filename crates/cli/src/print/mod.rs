@@ -3,11 +3,10 @@
 mod fields;
 mod json;
 mod simple;
-mod size;
 mod table;
 
+pub(crate) use balsa_health::format_size;
 pub(crate) use simple::{permitted_keys, unhealthy};
-pub(crate) use size::format_size;
 pub(crate) use table::table;
 
 use std::time::Duration;
@@ -79,6 +78,8 @@ pub(crate) struct Health {
     pub took: Option<Duration>,
     /// The error. `None` if the endpoint is healthy.
     pub error: Option<String>,
+    /// The path of the HTTP probe that was asked, if no request was made through the API.
+    pub probe: Option<&'static str>,
 }
 
 /// A completed membership change.

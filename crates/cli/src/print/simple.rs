@@ -65,8 +65,9 @@ pub(crate) fn render(response: &Response, output: Output) -> Vec<u8> {
 }
 
 /// The line for an unhealthy endpoint.
-pub(crate) fn unhealthy(endpoint: &str, error: &str) -> String {
-    format!("{endpoint} is unhealthy: failed to commit proposal: {error}")
+pub(crate) fn unhealthy(health: &Health, error: &str) -> String {
+    let failed = health.probe.unwrap_or("failed to commit proposal");
+    format!("{} is unhealthy: {failed}: {error}", health.endpoint)
 }
 
 /// Describes the key or the range of keys that a permission covers.
@@ -216,10 +217,8 @@ fn change(text: &mut Vec<u8>, changed: &MemberChange) {
 fn healthy(text: &mut Vec<u8>, list: &[Health]) {
     for health in list.iter().filter(|health| health.error.is_none()) {
         let took = health.took.map(format_duration).unwrap_or_default();
-        let words = format!(
-            "{} is healthy: successfully committed proposal: took = {took}",
-            health.endpoint
-        );
+        let passed = health.probe.unwrap_or("successfully committed proposal");
+        let words = format!("{} is healthy: {passed}: took = {took}", health.endpoint);
         line(text, words.as_bytes());
     }
 }

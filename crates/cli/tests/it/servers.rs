@@ -404,6 +404,6 @@ async fn status_tells_a_member_that_waits_for_a_quorum_from_one_that_is_down() {
     cluster.process(0).start().expect("start a member");
     until_blocking("one member that is not ready", || {
         let errors = fail(&cluster.endpoints().join(","), "status --dial-timeout=1s", 1);
-        if errors.matches("is running, but").count() == 1 { Ok(()) } else { Err(errors) }
+        if errors.matches("waiting for a leader").count() == 1 { Ok(()) } else { Err(errors) }
     });
 }

@@ -34,7 +34,7 @@ async fn one_endpoint_shows_a_dead_member_and_a_lost_quorum() {
 
     cluster.kill_node(0);
     let output = wait_for_status(&all, "", 0, "Degraded: 2 of 3 voters respond");
-    assert!(output.contains(&format!("n1 - {} - - no response", endpoints[0])), "{output}");
+    assert!(output.contains(&format!("n1 - {} - - - no response", endpoints[0])), "{output}");
 
     cluster.process(1).pause().expect("pause a member");
     let output = wait_for_status(&all, "-w json", 1, "No quorum");

@@ -44,10 +44,17 @@ enum SigningKeys {
 
 /// The claims of a token. Times are Unix timestamps in seconds.
 #[derive(Clone)]
-struct Claims {
-    user: String,
-    revision: u64,
+pub(super) struct Claims {
+    pub user: String,
+    pub revision: u64,
     valid: std::ops::Range<u64>,
+}
+
+impl Claims {
+    /// Whether the token is valid now.
+    pub(super) fn are_current(&self) -> bool {
+        self.valid.contains(&get_current_timestamp())
+    }
 }
 
 /// Why the configured signing method or keys cannot be used for tokens.
@@ -125,6 +132,11 @@ impl Jwt {
     /// Returns the user name and the auth revision from a token, or `None` if the token is invalid
     /// or has expired.
     pub fn verify(&self, token: &str) -> Option<(String, u64)> {
+        self.claims(token).map(|claims| (claims.user, claims.revision))
+    }
+
+    /// Like [`Jwt::verify`], but returns all claims.
+    pub(super) fn claims(&self, token: &str) -> Option<Claims> {
         let known = lock(&self.0.verified).get(token).cloned();
 
         let claims = known.or_else(|| {
@@ -137,7 +149,7 @@ impl Jwt {
             Some(claims)
         })?;
 
-        claims.valid.contains(&get_current_timestamp()).then_some((claims.user, claims.revision))
+        claims.are_current().then_some(claims)
     }
 
     /// Returns a token's claims after checking its signing method and its signature. Does not check

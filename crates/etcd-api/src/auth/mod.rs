@@ -311,19 +311,20 @@ impl Authenticator {
 
     async fn verify(&self, call: &Call, token: &str) -> Result<Identity, Error> {
         let Some(jwt) = &self.jwt else {
-            return self.backend.verify_simple_token(token).await.map(Identity::from);
+            return self.backend.verify_simple_token(token).await;
         };
         let claims = if jwt.is_cached(token) {
-            jwt.verify(token)
+            jwt.claims(token)
         } else {
             // Verify on a blocking thread: checking a signature can take a millisecond, and anybody
             // can send a forged token.
             let jwt = jwt.clone();
             let token = token.to_owned();
-            offload::run(call, move || jwt.verify(&token)).await.map_err(|_| Error::Stopped)?
+            offload::run(call, move || jwt.claims(&token)).await.map_err(|_| Error::Stopped)?
         };
 
-        let (name, revision) = claims.ok_or(AuthError::InvalidToken)?;
+        let claims = claims.ok_or(AuthError::InvalidToken)?;
+        let revision = claims.revision;
 
         if revision > self.backend.auth().status().revision {
             self.backend.catch_up().await?;
@@ -338,8 +339,9 @@ impl Authenticator {
 
         // As in etcd, any change to users or roles makes a JWT stale, but only for key access.
         let token_error = (revision < current).then_some(AuthError::OldRevision);
-        let caller = Caller::User { name, auth_revision: Some(revision) };
-        Ok(Identity { caller, token_error, auditor: None })
+        let caller = Caller::User { name: claims.user.clone(), auth_revision: Some(revision) };
+        let is_token_valid = Some(Box::new(move || claims.are_current()) as _);
+        Ok(Identity { caller, token_error, is_token_valid, auditor: None })
     }
 
     /// Checks a password, and returns a token.

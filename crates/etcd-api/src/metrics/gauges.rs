@@ -53,6 +53,11 @@ pub(crate) fn set_tls(registry: &Registry, port: &str, status: TlsStatus) {
         registry.gauge("balsa_tls_certificate_expiry_seconds", help, &labels).set(seconds as f64);
     }
 
+    if let Some(seconds) = status.ca_expires_at {
+        let help = "When the first of the trusted CAs expires, as a Unix timestamp.";
+        registry.gauge("balsa_tls_ca_expiry_seconds", help, &labels).set(seconds as f64);
+    }
+
     let help = "1 if the TLS files are invalid, so that their previous contents are in use.";
     registry
         .gauge("balsa_tls_files_invalid", help, &labels)

@@ -29,7 +29,7 @@ use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_runtime::telemetry::{Family, Registry, doubling};
 use balsa_raft_runtime::{Observer, Span};
-use balsa_sockets::tls::Tls;
+use balsa_sockets::tls::{Tls, TlsStatus};
 use metrics::{Counter, Histogram};
 
 use crate::otlp::Traces;
@@ -189,6 +189,11 @@ impl Metrics {
         self
     }
 
+    /// The status of each port that uses TLS.
+    pub(crate) fn tls_statuses(&self) -> impl Iterator<Item = (&'static str, TlsStatus)> {
+        self.tls.iter().map(|(port, tls)| (*port, tls.status()))
+    }
+
     /// Enables tracing for the server and the node that use these metrics.
     pub fn with_traces(self, traces: Option<Arc<Traces>>) -> Metrics {
         Metrics { traces, ..self }
@@ -226,8 +231,8 @@ impl Metrics {
     /// Refreshes the metrics that are read from the server's current state. The other metrics are
     /// updated as events happen.
     fn sample(&self, backend: &Backend) {
-        for (port, tls) in &self.tls {
-            gauges::set_tls(&self.registry, port, tls.status());
+        for (port, status) in self.tls_statuses() {
+            gauges::set_tls(&self.registry, port, status);
         }
 
         if let Some((ended, sent)) = self.traces.as_deref().map(Traces::counts) {

@@ -17,6 +17,7 @@ use tonic::{Request, Response, Status};
 use wire::alarm_request::AlarmAction;
 
 use super::{Context, LearnerPolicy};
+use crate::condition;
 use crate::{convert, status};
 
 /// The error that `Maintenance.Status` reports if this member needs a snapshot but has no disk
@@ -45,11 +46,13 @@ impl MaintenanceHandler {
 
         if action == AlarmAction::Get {
             backend.authorize(&[], "").await.map_err(status::from_error)?;
-            let mut alarms = backend
-                .maintenance()
-                .alarms(Consistency::Linearizable)
-                .await
-                .map_err(status::from_error)?;
+            // In etcd, this request goes through the log, and `endpoint health` relies on that.
+            let diagnosis = backend.cluster().replica().diagnosis();
+            condition::check_health(&diagnosis).map_err(Status::unavailable)?;
+            backend.maintenance().check_writes().await.map_err(status::from_error)?;
+
+            let alarms = backend.maintenance().alarms(Consistency::Serializable).await;
+            let mut alarms = alarms.map_err(status::from_error)?;
             alarms.retain(|found| alarm.is_none_or(|requested| requested.kind == found.kind));
             return Ok(alarms);
         }
@@ -212,11 +215,13 @@ fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::S
     let alarms = alarms.map(|alarm| format!("memberID:{:x} alarm:{} ", alarm.member, alarm.kind));
     let no_space = status.lacks_space_for_snapshot.then(|| NO_SPACE_FOR_SNAPSHOT.to_owned());
     let causes = status.diagnosis.causes.iter().filter_map(|cause| match cause {
-        Cause::Damage => Some(status::DAMAGE.to_owned()),
-        Cause::HungDisk => Some(status::HUNG_DISK.to_owned()),
+        Cause::Damage => Some(condition::DAMAGE.to_owned()),
+        Cause::HungDisk => Some(condition::HUNG_DISK.to_owned()),
         _ => None,
     });
-    let errors = no_leader.into_iter().chain(alarms).chain(no_space).chain(causes).collect();
+    let stall = status.diagnosis.is_stalled.then(|| condition::STALLED.to_owned());
+    let errors =
+        no_leader.into_iter().chain(alarms).chain(no_space).chain(causes).chain(stall).collect();
 
     wire::StatusResponse {
         header: Some(header),
@@ -279,7 +284,7 @@ mod tests {
         assert_eq!(status_response(&status, Default::default()).errors, [NO_SPACE_FOR_SNAPSHOT]);
         status.lacks_space_for_snapshot = false;
         status.diagnosis.causes = vec![Cause::HungDisk];
-        assert_eq!(status_response(&status, Default::default()).errors, [status::HUNG_DISK]);
+        assert_eq!(status_response(&status, Default::default()).errors, [condition::HUNG_DISK]);
         status.diagnosis.causes.clear();
         status.quota_bytes = Some(5);
         let response = status_response(&status, Default::default());

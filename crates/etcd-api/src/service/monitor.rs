@@ -10,18 +10,20 @@
 //! The service computes its results only when a client asks for them. The only background work is
 //! recording the [timeline](crate::timeline), which is cheap because it samples existing metrics.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use balsa_http_server::{Call, ClientLoad, offload};
 use balsa_kv_service::server::Backend;
-use balsa_kv_service::{Cause, Consistency, Diagnosis, Error, NodeStatus};
+use balsa_kv_service::{Cause, Consistency, Diagnosis, Error};
 use balsa_kv_statemachine::auth::RequiredPermission;
 use balsa_kv_statemachine::codec::standby::state_message;
-use balsa_kv_statemachine::{Alarm, AlarmKind, KvView, PrefixCounter, PrefixSummary, RecentWrites};
+use balsa_kv_statemachine::{Alarm, KvView, PrefixCounter, PrefixSummary, RecentWrites};
 use balsa_proto::balsa::monitor::v1::{self as wire, member_status::Role, monitor_server::Monitor};
 use balsa_raft_core::{NodeId, RoleName};
 use balsa_raft_net::MemberStatus;
+use balsa_sockets::tls::TlsStatus;
 use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
@@ -113,7 +115,7 @@ impl MonitorHandler {
             // open connection.
             let backend = backend.clone();
             let metrics = Arc::clone(&self.context.metrics);
-            let status = move || member_status(&backend.maintenance().status(), &metrics);
+            let status = move || member_status(&backend, &metrics);
             return offload::run(call, status).await.map_err(|error| error.to_string());
         }
         if member.is_read_replica && backend.cluster().replica().is_read_replica() {
@@ -220,11 +222,12 @@ impl Monitor for MonitorHandler {
             .await
             .map_err(status::from_error)?;
 
-        let is_fence = |alarm: &Alarm| {
-            alarm.kind == AlarmKind::CORRUPT
-                && members.iter().all(|member| member.id != alarm.member)
+        let is_fenced = alarms.iter().any(|alarm| alarm.is_fence());
+        let is_orphan = |alarm: &&Alarm| {
+            !alarm.is_fence() && members.iter().all(|member| member.id != alarm.member)
         };
-        let is_fenced = alarms.iter().any(is_fence);
+        let orphans = alarms.iter().filter(is_orphan).map(|alarm| alarm.kind.to_string());
+        let orphans: BTreeSet<_> = orphans.collect();
 
         let members = members.into_iter().map(|member| self.member(&context.call, member, &alarms));
         let mut members = join_all(members).await;
@@ -243,7 +246,7 @@ impl Monitor for MonitorHandler {
         }
 
         let header = backend.header();
-        Ok(Response::new(wire::MembersResponse {
+        let mut response = wire::MembersResponse {
             members,
             cluster: header.cluster,
             responder: header.member.0,
@@ -252,7 +255,11 @@ impl Monitor for MonitorHandler {
             is_fenced,
             standby: standby.as_ref().map(state_message),
             standby_lag_ms: standby.as_ref().and_then(lag).map(millis),
-        }))
+            alarms: orphans.into_iter().collect(),
+            verdict: None,
+        };
+        response.verdict = Some(balsa_health::diagnose(&response, None));
+        Ok(Response::new(response))
     }
 
     async fn timeline(
@@ -346,7 +353,8 @@ fn prefixes(summary: &PrefixSummary, depth: usize) -> Vec<wire::Prefix> {
         .collect()
 }
 
-pub(crate) fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::MemberStatus {
+pub(crate) fn member_status(backend: &Backend, metrics: &Metrics) -> wire::MemberStatus {
+    let status = backend.maintenance().status();
     let (received_bytes, sent_bytes) = metrics.client_bytes().read();
 
     let role = match status.role {
@@ -383,7 +391,18 @@ pub(crate) fn member_status(status: &NodeStatus, metrics: &Metrics) -> wire::Mem
         clients: metrics.clients().busiest().into_iter().map(client_load).collect(),
         diagnosis: Some(diagnosis(&status.diagnosis)),
         dial_errors: dial_errors.collect(),
+        waits_for: backend.check_ready().err().map(|reason| reason.to_string()).unwrap_or_default(),
+        expiries: metrics.tls_statuses().flat_map(|(port, tls)| expiries(port, &tls)).collect(),
     }
+}
+
+fn expiries(port: &str, tls: &TlsStatus) -> Vec<wire::Expiry> {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+    let expiry = |(is_ca, at): (bool, Option<i64>)| {
+        let remaining_seconds = at?.saturating_sub_unsigned(now);
+        Some(wire::Expiry { port: port.to_owned(), is_ca, remaining_seconds })
+    };
+    [(false, tls.expires_at), (true, tls.ca_expires_at)].into_iter().filter_map(expiry).collect()
 }
 
 fn diagnosis(diagnosis: &Diagnosis) -> wire::Diagnosis {
@@ -402,6 +421,7 @@ fn diagnosis(diagnosis: &Diagnosis) -> wire::Diagnosis {
         quorum_delay_us: diagnosis.quorum_delay.map(micros),
         usual_quorum_delay_us: diagnosis.usual_quorum_delay.map(micros),
         scheduling_delay_us: diagnosis.scheduling_delay.map(micros),
+        is_stalled: diagnosis.is_stalled,
     }
 }
 

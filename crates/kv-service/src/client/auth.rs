@@ -20,11 +20,12 @@ use balsa_kv_statemachine::standby::StandbyCommand;
 use balsa_kv_statemachine::{KeyRange, KvReader, KvView, Operation};
 use balsa_memory_budget::Meter;
 use balsa_raft_driver::DriverLimits;
-use balsa_raft_runtime::environment::Environment;
-use tokio::sync::{Notify, Semaphore, SetOnce};
+use balsa_raft_runtime::environment::{Environment, watch};
+use tokio::sync::{Notify, Semaphore};
 
 use super::passwords::PasswordChecker;
 use super::reads::counted;
+use super::root::RootGate;
 use super::tokens::SimpleTokens;
 use super::{Auth, Backend, Client, Consistency, MeteredResponse};
 use crate::error::Error;
@@ -57,10 +58,7 @@ pub(crate) struct NodeAuth {
     pub tokens: Arc<SimpleTokens>,
     /// Notified after each change of users or roles.
     pub changed: Arc<Notify>,
-    /// Set once the node may serve clients as far as authentication is concerned. A node with a
-    /// root password first has to [make sure that the user `root` exists](super::root). For any
-    /// other node, this is set from the start.
-    pub initialized: SetOnce<()>,
+    pub root_gate: watch::Sender<RootGate>,
     /// See [`CATCHING_UP_DIVISOR`].
     catching_up: Semaphore,
 }
@@ -76,7 +74,7 @@ impl NodeAuth {
             passwords: PasswordChecker::new(settings.bcrypt_cost, environment.cores()),
             tokens: Arc::new(SimpleTokens::new(settings.token_ttl)),
             changed: Arc::default(),
-            initialized: SetOnce::new_with((!has_root_password).then_some(())),
+            root_gate: watch::Sender::new(RootGate::new(has_root_password)),
             catching_up: Semaphore::new(
                 DriverLimits::default().admitted_requests as usize / CATCHING_UP_DIVISOR,
             ),
@@ -100,6 +98,9 @@ pub struct Identity {
     /// Set if the client's token is invalid or outdated. Every request that accesses keys then
     /// fails with this error. Other requests may still be accepted with an outdated token.
     pub token_error: Option<AuthError>,
+    /// Returns whether the client's token is still valid, if it has one. A stream may outlive its
+    /// token, and accepts no more requests then.
+    pub is_token_valid: Option<Box<dyn Fn() -> bool + Send + Sync>>,
     /// Records the permission checks, if there is an audit log.
     pub auditor: Option<Arc<dyn Auditor>>,
 }
@@ -289,6 +290,15 @@ impl Backend {
         needs: &[RequiredPermission],
     ) -> Result<(), Error> {
         self.recorded(needs, "", self.check_on(view, needs))
+    }
+
+    /// Rejects a request on a stream whose token has expired since the stream was opened.
+    pub(crate) fn authorize_stream(&self, needs: &[RequiredPermission]) -> Result<(), Error> {
+        let is_valid = self.identity.is_token_valid.as_ref().is_none_or(|is_valid| is_valid());
+        if is_valid || !self.is_restricted() {
+            return Ok(());
+        }
+        self.recorded(needs, "", Err(AuthError::InvalidToken.into()))
     }
 
     /// Authorizes a request that is not served from a view.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-use balsa_kv_statemachine::auth::{Caller, RequiredPermission};
+use balsa_kv_statemachine::auth::{Caller, ROOT, RequiredPermission};
 use balsa_kv_statemachine::{KvReader, KvView, Reply};
 use balsa_raft_core::{Membership, NodeId, Rejection, RoleName};
 use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
@@ -15,9 +15,12 @@ use balsa_raft_net::{
     ChangeFailure, ChangeRejection, CommittedChange, MemberChange, MemberStatus, PeerCounts,
 };
 use balsa_raft_runtime::membership::{self, InitialMember};
-use balsa_raft_runtime::{CallError, MemberRecords, ReplicaHandle};
+use balsa_raft_runtime::{CallError, Clearance, MemberRecords, ReplicaHandle};
 use balsa_raft_storage::StorageError;
+use bytes::Bytes;
 
+use super::root::is_new_cluster;
+use super::root_password::{challenge, is_proof};
 use super::{Cluster, Consistency};
 use crate::error::Error;
 
@@ -230,24 +233,44 @@ fn to_strings(urls: impl IntoIterator<Item = impl Display>) -> Vec<String> {
 }
 
 /// Reads the names and client URLs that the members have published in the store.
-pub(crate) struct PublishedMembers(pub KvReader);
+pub(crate) struct PublishedMembers {
+    pub reader: KvReader,
+    /// Whether this node enables authentication if its cluster is new.
+    pub has_root_password: bool,
+}
 
 impl MemberRecords for PublishedMembers {
     fn members(&self, membership: &Membership) -> Result<Vec<MemberStatus>, StorageError> {
-        members(&self.0.view(), membership)
+        members(&self.reader.view(), membership)
     }
 
     fn names(&self) -> Result<BTreeMap<NodeId, String>, StorageError> {
-        let published = self.0.view().member_attributes()?;
+        let published = self.reader.view().member_attributes()?;
         Ok(published.into_iter().map(|(id, member)| (id, member.name)).collect())
     }
 
     fn state_version(&self) -> Option<i64> {
-        Some(self.0.view().revision())
+        Some(self.reader.view().revision())
     }
 
     fn is_removed(&self, id: NodeId) -> bool {
-        self.0.view().membership().is_ok_and(|membership| membership.removed.contains(&id))
+        self.reader.view().membership().is_ok_and(|membership| membership.removed.contains(&id))
+    }
+
+    fn clearance(&self, member: NodeId, proof: &[u8]) -> Clearance {
+        let view = self.reader.view();
+        if view.auth().status().is_enabled {
+            let is_proved = view.auth().user(ROOT).is_ok_and(|root| is_proof(root, member, proof));
+            if is_proved { Clearance::Granted } else { Clearance::Denied }
+        } else if self.has_root_password && is_new_cluster(&view) {
+            Clearance::Undecided
+        } else {
+            Clearance::Granted
+        }
+    }
+
+    fn challenge(&self) -> Bytes {
+        self.reader.view().auth().user(ROOT).map(challenge).unwrap_or_default()
     }
 }
 

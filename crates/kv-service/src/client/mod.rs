@@ -22,6 +22,7 @@ mod passwords;
 mod reads;
 mod renewals;
 mod root;
+mod root_password;
 mod server;
 mod standby;
 mod telemetry;
@@ -43,10 +44,10 @@ use balsa_kv_statemachine::limits::MAX_ALARMS;
 use balsa_kv_statemachine::limits::{DEFAULT_REQUEST_BYTES, DEFAULT_TXN_OPS};
 use balsa_kv_statemachine::watch::WatchCounts;
 use balsa_kv_statemachine::{
-    Activity, Alarm, AlarmAction, AlarmRequest, AlarmSource, CompactRequest, CompactResponse,
-    DeleteRangeRequest, DeleteRangeResponse, KeyRange, KvReader, KvView, Operation, PutRequest,
-    PutResponse, Reply, Response, Revision, TxnRequest, TxnResponse, check_delete_range, check_put,
-    check_txn, codec,
+    Activity, Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest,
+    CompactResponse, DeleteRangeRequest, DeleteRangeResponse, KeyRange, KvReader, KvView,
+    Operation, PutRequest, PutResponse, Reply, Response, Revision, TxnRequest, TxnResponse,
+    check_delete_range, check_put, check_txn, codec,
 };
 use balsa_memory_budget::{Accounts, Meter, Pools};
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
@@ -75,7 +76,7 @@ pub(crate) use members::PublishedMembers;
 pub use passwords::network;
 pub use reads::MeteredResponse;
 pub use renewals::RenewalBatch;
-pub use root::RootPassword;
+pub use root_password::{RootPassword, UnusableRoot};
 pub use server::PeerHandler;
 pub use versions::FormatVersions;
 pub use watch::{NodeWatchStream, StreamItem, Watch};
@@ -678,7 +679,7 @@ impl Client {
     /// A ready node never serves keys or users that are older than those it had before the restart,
     /// even after a power failure. It stays ready if it loses the quorum later.
     ///
-    /// A node with a [`RootPassword`] also waits until the user `root` exists.
+    /// A node with a [`RootPassword`] also waits until authentication has been enabled.
     ///
     /// # Errors
     ///
@@ -721,9 +722,10 @@ impl Backend {
     /// Those of [`Client::wait_until_ready`].
     pub async fn wait_until_ready(&self) -> Result<(), Error> {
         self.inner.replica.wait_until_ready().await.map_err(|_| Error::Stopped)?;
+        let mut gate = self.inner.auth.root_gate.subscribe();
         tokio::select! {
             biased;
-            _ = self.inner.auth.initialized.wait() => Ok(()),
+            _ = gate.wait_for(|gate| self.check_root_gate(*gate).is_ok()) => Ok(()),
             () = self.wait_until_ended() => Err(Error::Stopped),
         }
     }
@@ -735,8 +737,7 @@ impl Backend {
     /// Those of [`Client::check_ready`].
     pub fn check_ready(&self) -> Result<(), NotReady> {
         self.inner.replica.check_ready()?;
-        let initialized = self.inner.auth.initialized.get().copied();
-        initialized.ok_or(NotReady::Initializing("creating the user root"))
+        self.check_root_gate(*self.inner.auth.root_gate.borrow())
     }
 
     /// See [`Client::header`].
@@ -856,6 +857,20 @@ impl Maintenance<'_> {
     /// [`Error::is_outcome_unknown`].
     pub async fn clear_alarm(self, alarm: Alarm) -> Result<bool, Error> {
         Ok(self.change_alarm(AlarmAction::Clear, alarm).await?.is_some())
+    }
+
+    /// Checks that a write through this node commits, and reaches this node's own disk. The write
+    /// changes nothing, and needs no permission.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::TimedOut`] without a quorum or if the disk hangs, or [`Error::Stopped`].
+    pub async fn check_writes(self) -> Result<(), Error> {
+        let node = self.backend.with_identity(Identity::from(Caller::Node));
+        let never_raised = Alarm { kind: AlarmKind::NONE, member: NodeId(0) };
+        node.maintenance().clear_alarm(never_raised).await?;
+        let is_durable = self.backend.inner.replica.wait_for_own_disk().await;
+        is_durable.then_some(()).ok_or(Error::TimedOut)
     }
 
     async fn change_alarm(self, action: AlarmAction, alarm: Alarm) -> Result<Option<Alarm>, Error> {

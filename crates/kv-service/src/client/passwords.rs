@@ -110,8 +110,7 @@ impl PasswordChecker {
     }
 
     fn verifier(&self, name: &str, stored: Option<&[u8]>) -> Verifier {
-        let stored = stored.and_then(|hash| str::from_utf8(hash).ok()?.parse::<HashParts>().ok());
-        let stored = stored.filter(|hash| COSTS.contains(&hash.get_cost()));
+        let stored = stored.and_then(parse_hash);
         let (cost, salt) = match &stored {
             Some(hash) => (hash.get_cost(), hash.get_salt_raw()),
             None => (self.cost, u128::from(self.hasher.hash_one(name)).to_le_bytes()),
@@ -218,18 +217,6 @@ impl Backend {
         Ok(Caller::User { name: name.to_owned(), auth_revision: Some(auth.status().revision) })
     }
 
-    /// Checks a password against the local state. This is not a login, so it is not throttled or
-    /// logged.
-    pub(super) async fn is_password_of(&self, name: &str, password: &str) -> Result<bool, Error> {
-        let passwords = &self.inner.auth.passwords;
-        let user = self.inner.reader.view().auth().user(name).ok().cloned();
-        let verifier =
-            passwords.verifier(name, user.and_then(|user| user.password_hash).as_deref());
-        let password = password.to_owned();
-        self.run_bcrypt(passwords.free_thread().await, move || verifier.verify(&password).is_ok())
-            .await
-    }
-
     /// Runs bcrypt on a blocking thread.
     ///
     /// bcrypt cannot be interrupted, so the thread keeps its permit and any locks that `work` holds
@@ -246,6 +233,12 @@ impl Backend {
         });
         task.await.map_err(|_cancelled| Error::Stopped)
     }
+}
+
+/// Reads a stored password hash. No password matches a hash that is invalid.
+pub(super) fn parse_hash(stored: &[u8]) -> Option<HashParts> {
+    let hash: HashParts = str::from_utf8(stored).ok()?.parse().ok()?;
+    COSTS.contains(&hash.get_cost()).then_some(hash)
 }
 
 /// Verifies passwords for one user. A check takes just as long if the user has no valid stored

@@ -176,7 +176,9 @@ impl RenewalBatch {
     ///
     /// If the client may not renew this lease.
     pub async fn add(&mut self, lease: LeaseId) -> Result<(), Error> {
-        self.backend.authorize(&[RequiredPermission::LeaseKeys(Access::Write, lease)], "").await?;
+        let needs = [RequiredPermission::LeaseKeys(Access::Write, lease)];
+        self.backend.authorize_stream(&needs)?;
+        self.backend.authorize(&needs, "").await?;
         self.pending.push((LeaseRequest { lease, renews: true }, Instant::now()));
         Ok(())
     }

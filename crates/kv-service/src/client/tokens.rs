@@ -14,7 +14,7 @@
 //! when it applies the login, but no later than one check interval after its last successful check.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
@@ -127,13 +127,13 @@ impl Backend {
         }
     }
 
-    /// The caller that a token was issued to.
+    /// The identity that a token was issued to.
     ///
     /// # Errors
     ///
     /// [`AuthError::InvalidToken`] if the token is unknown, expired or revoked, and the errors of
     /// [`Backend::catch_up`].
-    pub async fn verify_simple_token(&self, token: &str) -> Result<Caller, Error> {
+    pub async fn verify_simple_token(&self, token: &str) -> Result<Identity, Error> {
         let (secret, index) = token.split_once('.').ok_or(AuthError::InvalidToken)?;
         let index = Index(index.parse().map_err(|_| AuthError::InvalidToken)?);
         if index > self.inner.reader.view().applied().index {
@@ -141,7 +141,13 @@ impl Backend {
         }
         let caller = self.inner.auth.tokens.find(index, secret, self.inner.environment().now());
         let is_valid = |caller: &Caller| self.inner.reader.view().auth().user_of(caller).is_ok();
-        Ok(caller.filter(is_valid).ok_or(AuthError::InvalidToken)?)
+        let caller = caller.filter(is_valid).ok_or(AuthError::InvalidToken)?;
+
+        let tokens = Arc::clone(&self.inner.auth.tokens);
+        let environment = self.inner.environment().clone();
+        let secret = secret.to_owned();
+        let is_known = move || tokens.find(index, &secret, environment.now()).is_some();
+        Ok(Identity { is_token_valid: Some(Box::new(is_known)), ..Identity::from(caller) })
     }
 }
 

@@ -206,8 +206,9 @@ impl NodeWatchStream {
     ///
     /// Those of [`Client::watch`].
     pub fn add(&mut self, id: i64, request: WatchRequest) -> Result<i64, Error> {
-        let need = RequiredPermission::Keys(Access::Read, request.range.clone());
-        self.backend.authorize_on(&self.backend.inner.reader.view(), &[need])?;
+        let needs = [RequiredPermission::Keys(Access::Read, request.range.clone())];
+        self.backend.authorize_stream(&needs)?;
+        self.backend.authorize_on(&self.backend.inner.reader.view(), &needs)?;
         Ok(self.watchers.add(id, request)?)
     }
 

@@ -1,5 +1,6 @@
 //! Exports a view of the store as a backup.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::io::Write;
 
@@ -9,8 +10,8 @@ use bytes::Bytes;
 use super::bolt::{BoltWriter, Meta};
 use super::salvage::{LostKeys, SalvagedKeys};
 use super::{
-    APPLIED_INDEX, AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION, KEYS,
-    LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
+    ALARMS, APPLIED_INDEX, AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION,
+    KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION, STORAGE_VERSION, USERS, VERSION,
 };
 use crate::codec::backup as codec;
 use crate::mvcc::bulk::HistoryScan;
@@ -188,7 +189,9 @@ fn write_buckets(
     };
 
     let mut writer = BoltWriter::new(out);
-    writer.bucket("alarm", [])?;
+    let alarms = view.alarms().iter().map(|(alarm, _)| alarm).filter(|alarm| alarm.is_corruption());
+    let alarms: BTreeSet<_> = alarms.map(codec::alarm).collect();
+    writer.bucket(ALARMS, alarms.into_iter().map(|key| Ok((key, Bytes::new()))))?;
 
     let enabled = named(AUTH_ENABLED, &[status.is_enabled.into()]);
     writer.bucket(AUTH, [enabled, named(AUTH_REVISION, &status.revision.to_be_bytes())])?;

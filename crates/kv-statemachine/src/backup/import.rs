@@ -7,10 +7,11 @@ use balsa_raft_core::{Index, LogId, Membership, SnapshotMeta};
 use balsa_raft_storage::{Order, RawStateMachine, StateStore, StorageError};
 use bytes::Bytes;
 
+use super::auth::read_status;
 use super::bolt::BoltReader;
 use super::{
-    AUTH, AUTH_ENABLED, AUTH_REVISION, BackupError, FINISHED_COMPACTION, KEYS, LEASES, META, ROLES,
-    SCHEDULED_COMPACTION, USERS, VERSION, invalid,
+    ALARMS, BackupError, FINISHED_COMPACTION, KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION,
+    USERS, VERSION, invalid,
 };
 use crate::codec::backup as codec;
 use crate::exec::leases::grant;
@@ -24,6 +25,7 @@ use crate::read::hash::{LargeValues, value_hash};
 use crate::state::auth::AuthState;
 use crate::state::leases;
 use crate::state::meta;
+use crate::types::alarm::{Alarm, AlarmAction, AlarmRequest, AlarmSource};
 use crate::types::error::ExecError;
 use crate::types::ids::{LeaseId, Revision};
 use crate::types::limits::MAX_REVISION;
@@ -112,6 +114,10 @@ fn import_as(
         )));
     }
     import.users(&mut file)?;
+    for alarm in read_corruption_alarms(&mut file)? {
+        let source = AlarmSource::Operator;
+        import.writer.change_alarm(AlarmRequest { action: AlarmAction::Raise, alarm, source });
+    }
 
     // etcd's hash includes the keyless row that a revision bump leaves, so a standby of etcd must
     // remember that row. Balsa writes such rows to its backups, but does not hash them.
@@ -184,6 +190,20 @@ pub(super) fn read_compact_revision(
         revision = revision.max(at.main);
     }
     Ok(revision)
+}
+
+/// Returns the alarms that say that the data may be corrupt. The other alarms do not outlive their
+/// cluster.
+pub(super) fn read_corruption_alarms(
+    file: &mut BoltReader<impl Read + Seek>,
+) -> Result<Vec<Alarm>, BackupError> {
+    let mut alarms = Vec::new();
+    file.for_each(ALARMS, &mut |key, _| {
+        let alarm = codec::read_alarm(&key).ok_or_else(|| bad_row(ALARMS, &key))?;
+        alarms.extend(alarm.is_corruption().then_some(alarm));
+        Ok(())
+    })?;
+    Ok(alarms)
 }
 
 /// An import in progress.
@@ -293,11 +313,7 @@ impl Importer<'_> {
     }
 
     fn users(&mut self, file: &mut BoltReader<impl Read + Seek>) -> Result<(), BackupError> {
-        let enabled = file.get(AUTH, AUTH_ENABLED)?;
-        let revision = file.get(AUTH, AUTH_REVISION)?;
-        let status = codec::read_auth_status(enabled, revision);
-        let status = status.ok_or_else(|| bad_row(AUTH, AUTH_REVISION.as_bytes()))?;
-
+        let status = read_status(file)?;
         let overlay = &mut self.writer.overlay;
         let mut auth = AuthState::default();
 

@@ -20,14 +20,17 @@
 //! | `meta` | `scheduledCompactRev`, `finishedCompactRev` | a revision, as in `key`; the greater one wins |
 //! | `auth` | `authEnabled`, `authRevision` | u8, u64 |
 //! | `authUsers`, `authRoles` | name | `authpb.User`, `authpb.Role` |
-//! | `alarm`, `cluster`, `members`, `members_removed` | | describe the old members; ignored on import, exported empty |
+//! | `alarm` | `etcdserverpb.AlarmMember` | empty; only `CORRUPT` is exported and imported, and no fence |
+//! | `cluster`, `members`, `members_removed` | | describe the old members; ignored on import, exported empty |
 //!
 //! Numbers are big-endian. In a backup file, the database is followed by its SHA-256, which the
 //! node appends and verifies.
 //!
 //! A backup contains no lease deadlines. After an import, each lease starts over with its full TTL.
 
+mod auth;
 mod bolt;
+mod descent;
 mod export;
 mod import;
 mod replay;
@@ -39,6 +42,8 @@ use std::io;
 
 use balsa_raft_storage::StorageError;
 
+pub use auth::BackupAuth;
+pub use descent::find_break;
 pub use export::Exporter;
 pub use import::{ImportedStore, import, import_standby};
 pub use replay::BackupReplay;
@@ -49,6 +54,7 @@ pub use wal::EtcdMember;
 /// The etcd version whose storage layout backups use.
 pub const STORAGE_VERSION: &str = "3.6.0";
 
+const ALARMS: &str = "alarm";
 const KEYS: &str = "key";
 const LEASES: &str = "lease";
 const META: &str = "meta";

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use twox_hash::XxHash3_128;
 
 use super::bolt::{BoltReader, BoltWriter};
-use super::import::{bad_row, check_layout, read_compact_revision};
+use super::import::{bad_row, check_layout, read_compact_revision, read_corruption_alarms};
 use super::{
-    AUTH, BackupError, FINISHED_COMPACTION, KEYS, LEASES, META, ROLES, SCHEDULED_COMPACTION, USERS,
-    invalid,
+    ALARMS, AUTH, BackupError, FINISHED_COMPACTION, KEYS, LEASES, META, ROLES,
+    SCHEDULED_COMPACTION, USERS, invalid,
 };
 use crate::codec::backup as codec;
 use crate::mvcc::rows::Change;
@@ -113,6 +113,10 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
                 Ok(())
             })?;
         }
+        let alarms = read_corruption_alarms(&mut file)?.into_iter();
+        replay
+            .inherited
+            .insert(ALARMS, alarms.map(|alarm| (codec::alarm(alarm), Bytes::new())).collect());
         Ok(replay)
     }
 
@@ -242,8 +246,7 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
         // overwrite them at the end.
         BoltWriter::new(None).finish()?.write(out)?;
         let mut writer = BoltWriter::new(Some(out));
-        writer.bucket("alarm", [])?;
-        for bucket in [AUTH, ROLES, USERS] {
+        for bucket in [ALARMS, AUTH, ROLES, USERS] {
             writer.bucket(bucket, inherited(bucket))?;
         }
         writer.bucket("cluster", [])?;

@@ -2,11 +2,13 @@
 //! functions return `None` for an invalid row.
 
 use balsa_proto::{authpb, mvccpb};
+use balsa_raft_core::NodeId;
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 
 use super::auth::{permission_message, read_permission};
 use crate::mvcc::rows::{Change, Value, Version};
+use crate::types::alarm::{Alarm, AlarmKind};
 use crate::types::auth::{AuthStatus, User};
 use crate::types::ids::LeaseId;
 use crate::types::limits::MAX_REVISION;
@@ -110,6 +112,24 @@ struct LeaseRow {
     id: i64,
     #[prost(int64, tag = "2")]
     ttl: i64,
+}
+
+/// `etcdserverpb.AlarmMember`, which is the key of an alarm's row. The value is empty.
+#[derive(Message)]
+struct AlarmRow {
+    #[prost(uint64, tag = "1")]
+    member: u64,
+    #[prost(uint32, tag = "2")]
+    kind: u32,
+}
+
+pub(crate) fn alarm(alarm: Alarm) -> Bytes {
+    AlarmRow { member: alarm.member.0, kind: alarm.kind.0 }.encode_to_vec().into()
+}
+
+pub(crate) fn read_alarm(key: &[u8]) -> Option<Alarm> {
+    let AlarmRow { member, kind } = Message::decode(key).ok()?;
+    Some(Alarm { kind: AlarmKind(kind), member: NodeId(member) })
 }
 
 /// The key and the value of a lease's row.

@@ -119,13 +119,7 @@ impl Executor<'_> {
                     return Err(KvError::MemberNotFound.into());
                 }
 
-                let (alarm, changed) = writer.alarms.change(request);
-
-                if changed {
-                    let source = writer.alarms.source(request.alarm);
-                    meta::write_alarm(&mut writer.overlay, request.alarm, source);
-                }
-                Ok(Response::Alarm(alarm))
+                Ok(Response::Alarm(writer.change_alarm(request)))
             }
             Operation::GrantLease(request) => leases::grant(writer, &request, at.index),
             Operation::RevokeLease { lease } => leases::revoke(writer, lease),

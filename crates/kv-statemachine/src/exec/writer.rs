@@ -38,6 +38,7 @@ use crate::state::alarms::Alarms;
 use crate::state::auth::AuthState;
 use crate::state::leases::{self, LeaseTotals};
 use crate::state::meta::{self, AppliedState, RemovalProgress};
+use crate::types::alarm::{Alarm, AlarmRequest};
 use crate::types::ids::LeaseId;
 use crate::types::limits::{CHANGED_ROW_OVERHEAD, COMMIT_BYTES};
 use crate::types::standby::StandbyState;
@@ -192,6 +193,16 @@ impl Writer {
     /// one if the command has already changed a key.
     pub(crate) fn seen_revision(&self) -> i64 {
         self.revision + i64::from(self.changes > 0)
+    }
+
+    /// Raises or clears an alarm. Returns `None` if a request to clear it had no effect.
+    pub(crate) fn change_alarm(&mut self, request: AlarmRequest) -> Option<Alarm> {
+        let (alarm, changed) = self.alarms.change(request);
+        if changed {
+            let source = self.alarms.source(request.alarm);
+            meta::write_alarm(&mut self.overlay, request.alarm, source);
+        }
+        alarm
     }
 
     /// Finishes the current command. Its changes, if any, become one revision.

@@ -196,6 +196,13 @@ pub struct AuthStatus {
     pub(crate) disabled_at: u64,
 }
 
+impl AuthStatus {
+    /// Whether authentication is enabled, or has been since the cluster was created or restored.
+    pub fn has_been_enabled(self) -> bool {
+        self.is_enabled || self.disabled_at > 0
+    }
+}
+
 impl Default for AuthStatus {
     fn default() -> AuthStatus {
         AuthStatus { is_enabled: false, revision: 1, disabled_at: 0 }

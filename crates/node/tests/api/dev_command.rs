@@ -68,7 +68,7 @@ fn read_replicas_serve_and_their_number_may_change() {
     // Only the voter can tell that the other replica is gone.
     until_blocking("the loss of a replica", || {
         status(&format!("{first},{voter}"))
-            .contains(&format!("r2 replica {second} - - no response"))
+            .contains(&format!("r2 replica {second} - - - no response"))
     });
     cluster.stop();
 

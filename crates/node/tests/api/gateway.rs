@@ -190,6 +190,34 @@ async fn only_allowed_hosts_and_origins_are_served() {
 }
 
 #[tokio::test]
+async fn by_default_a_web_page_reaches_no_keys_without_a_login() {
+    let server = TestServer::with(ServerConfig::default()).await;
+    let status = async |host: &str, origin: &str| {
+        let request = format!(
+            "POST /v3/kv/range HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n{origin}\r\n\
+             Content-Length: 14\r\n\r\n{{\"key\":\"YQ==\"}}"
+        );
+        send_http(server.address, &request).await.0[9..12].to_owned()
+    };
+    let rebound = ("evil.example:2379", "Origin: http://evil.example:2379");
+
+    assert_eq!(status("127.0.0.1:2379", "Origin: http://evil.example").await, "403");
+    assert_eq!(status(rebound.0, rebound.1).await, "421");
+    assert_eq!(status("kv.example.com:2379", "User-Agent: curl").await, "200");
+    for host in ["localhost:2379", "10.0.0.1:2379", "[::1]:2379", "n1", "kv.default.svc:2379"] {
+        assert_eq!(status(host, &format!("Origin: http://{host}")).await, "200", "{host}");
+    }
+
+    // Now the missing token is the only obstacle.
+    let auth = server.client.auth();
+    auth.add_user("root", None).await.expect("add root");
+    auth.grant_role("root", "root").await.expect("grant the role");
+    auth.enable().await.expect("enable authentication");
+    assert_eq!(status("127.0.0.1:2379", "Origin: http://evil.example").await, "400");
+    assert_eq!(status(rebound.0, rebound.1).await, "400");
+}
+
+#[tokio::test]
 async fn a_write_from_an_excluded_origin_is_not_executed() {
     let allowed_origins = vec!["http://page:80".to_owned()];
     let server =

@@ -166,7 +166,7 @@ async fn a_node_without_a_quorum_returns_the_same_pages_as_etcd() {
 
 /// Starts three nodes, kills two, and sends the requests to the last one.
 async fn pages_without_quorum(program: &Path, requests: &[String]) -> Vec<Page> {
-    let mut cluster = Cluster::start_on(program, 3, &[FAST_ELECTIONS]).await;
+    let mut cluster = Cluster::start_on(program, 3, &[FAST_ELECTIONS, "--cors=*"]).await;
     let leader = cluster.wait_leader().await;
     let last = cluster.others(leader)[0];
     for node in cluster.others(last) {

@@ -40,6 +40,8 @@ pub(crate) async fn default_member(program: &Path) -> Cluster {
         "--initial-cluster-token=etcd-cluster",
         "--quota-backend-bytes=2147483648",
         "--bcrypt-cost=4",
+        // This is the default only in etcd.
+        "--cors=*",
     ];
     let mut cluster = Cluster::start_on(program, 1, &flags).await;
     let published = cluster.until("the client URL", STEP_TIMEOUT, async |cluster| {

@@ -23,7 +23,9 @@
 mod abandoned_calls;
 mod alarms;
 mod auth;
+mod backups;
 mod basics;
+mod checks;
 // Shifting the clocks needs LD_PRELOAD and the system calls of Linux.
 #[cfg(target_os = "linux")]
 mod clocks;

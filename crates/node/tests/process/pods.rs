@@ -90,7 +90,7 @@ async fn a_root_password_protects_a_new_store_and_overrides_no_later_change() {
 
     cluster.kill_node(0);
     start(&mut cluster, &[0]);
-    cluster.wait_for_log(0, &["ignoring the root password"]).await;
+    cluster.wait_for_log(0, &["has another password than the configured one"]).await;
     run(&endpoint, "--user root:second put a b");
     wait_for_revision(2);
 

@@ -71,6 +71,7 @@ fn member_3(name: &str, url: &str) -> JoinRequest {
         is_relocated: false,
         replaces: None,
         progress: Default::default(),
+        proof: None,
     }
 }
 

@@ -387,6 +387,7 @@ pub(crate) fn join_to_wire(request: JoinRequest) -> wire::JoinRequest {
         history: request.progress.history.map(mark_to_wire),
         term: request.progress.term.0,
         state_version: request.progress.state_version,
+        proof: request.proof,
     }
 }
 
@@ -408,6 +409,7 @@ pub(crate) fn join_from_wire(request: wire::JoinRequest) -> Result<JoinRequest, 
             term: Term(request.term),
             state_version: request.state_version,
         },
+        proof: request.proof,
     })
 }
 

@@ -645,7 +645,7 @@ same_variants! {
     crate::JoinStatus, wire::join_reply::Status, "the status of a join request":
     Voter, Learner, ReadReplica, Evicted, Diverged, OtherRole, NotLeader, Busy, OtherLearners,
     RecentlyInUse, NoQuorum, InUse, Removed, OtherDirectory, Invalid, OtherToken, UnknownMember,
-    RolledBack
+    RolledBack, NoCredential
 }
 
 fn membership(at: LogId, format: u8, bytes: &[u8]) -> Result<Membership, DecodeError> {

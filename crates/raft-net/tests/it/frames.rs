@@ -74,6 +74,7 @@ fn health_report() -> impl Strategy<Value = balsa_raft_net::HealthReport> {
                 is_damaged: reached_voters % 2 == 1,
                 is_state_damaged: reached_voters % 6 == 0,
                 is_repairing: reached_voters % 3 == 1,
+                is_stalled: reached_voters % 5 == 1,
                 is_low_on_disk,
                 spare_bytes,
                 disk_pressure,

@@ -80,7 +80,7 @@ impl MemberFiles {
 
     /// Returns whether the log worker must restore its files. This blocks.
     fn check_log(&self, monitor: &DamageMonitor, observer: &dyn Observer) -> bool {
-        if monitor.state.borrow().is_log_suspended() {
+        if monitor.is_log_suspended() {
             return true;
         }
         match self.log.verify_files() {

@@ -313,8 +313,13 @@ impl DamageState {
             // The node could not restart, and its open files may be the last copy of the data. So
             // it stops only if the cluster can do without it.
             Phase::Suspended { since } if now < since + MIN_SUSPENSION => None,
-            Phase::Suspended { .. } if self.is_dispensable(now) => self.stop(Command::Retire),
-            Phase::Suspended { .. } => Some(Command::Wait(Obstacle::Needed)),
+            Phase::Suspended { .. } if !self.is_dispensable(now) => {
+                Some(Command::Wait(Obstacle::Needed))
+            }
+            Phase::Suspended { .. } => match situation.replacement_obstacle {
+                Some(obstacle @ Obstacle::NoCredential) => Some(Command::Wait(obstacle)),
+                _ => self.stop(Command::Retire),
+            },
             // A restart may help if the state has failed in a compaction.
             _ if self.has_state_failed() && situation.is_sole_voter => self.stop(Command::Fail),
             Phase::Suspected { .. } | Phase::Verifying { .. } if self.has_state_failed() => {

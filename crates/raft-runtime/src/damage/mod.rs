@@ -116,6 +116,11 @@ impl DamageMonitor {
         self.state.borrow().findings().next().is_some()
     }
 
+    /// Whether the log takes no writes, because a restart would not find its files.
+    pub(crate) fn is_log_suspended(&self) -> bool {
+        self.state.borrow().is_log_suspended()
+    }
+
     /// Whether this part is known to be damaged.
     pub(crate) fn has(&self, part: Part) -> bool {
         self.state.borrow().has(part)

@@ -15,6 +15,7 @@ use crate::directory::{LOG, SNAPSHOTS};
 use crate::environment::Executor;
 use crate::error::NodeError;
 use crate::health::HealthMonitor;
+use crate::replica::Admission;
 use crate::space::SpaceMonitor;
 use crate::workers::WorkerHandle;
 
@@ -29,6 +30,7 @@ pub(crate) struct Repairer<R> {
     pub runtime: Executor,
     pub election_timeout: Duration,
     pub replacement: Option<Arc<Replacement>>,
+    pub admission: Arc<Admission>,
 }
 
 /// What in the data directory prevents each kind of repair, if anything does.
@@ -71,6 +73,7 @@ impl<R: Send + 'static> Repairer<R> {
 
     async fn situation(&self) -> Situation {
         let disk = self.examine_disk().await;
+        let credential = self.lacks_credential().await.then_some(Obstacle::NoCredential);
         let health = self.health.check();
         let status = self.workers.status();
         let no_leader = (!health.has_intact_leader).then_some(Obstacle::NoIntactLeader);
@@ -79,7 +82,7 @@ impl<R: Send + 'static> Repairer<R> {
             is_sole_voter: self.workers.is_sole_voter(),
             is_dispensable: health.diagnosis.is_dispensable,
             copy_obstacle: disk.copy.or(no_leader),
-            replacement_obstacle: disk.replacement.or(firewall),
+            replacement_obstacle: credential.or(disk.replacement).or(firewall),
             has_room_for_flush: self.space.published.borrow().has_room_for_flush(),
             is_installing: self.workers.with_core(Raft::is_installing),
             takes_snapshot: status.takes_snapshot,
@@ -87,6 +90,17 @@ impl<R: Send + 'static> Repairer<R> {
             applied: status.applied,
             last: status.last.index,
         }
+    }
+
+    /// Whether the member would ask for a replacement after it has stopped, and would be refused.
+    async fn lacks_credential(&self) -> bool {
+        let needs_successor = self.damage.has(Part::Identity) || self.damage.has(Part::LogFiles);
+        let Some(replacement) = self.replacement.clone().filter(|_| needs_successor) else {
+            return false;
+        };
+        let admission = Arc::clone(&self.admission);
+        let check = move || replacement.lacks_credential(&admission);
+        self.runtime.spawn_blocking(check).await.unwrap_or(true)
     }
 
     /// Records the damage on disk, and reads the data directory to find out which repairs are

@@ -23,23 +23,25 @@ use std::time::Duration;
 use balsa_raft_core::{Index, NodeId, StopReason};
 use balsa_raft_driver::join::GONE_TIMEOUTS;
 use balsa_raft_net::{
-    ClusterView, JoinRequest, JoinStatus, Lineage, NodeReport, PeerAddress, PeerClient,
-    ReplicaProgress, Target,
+    ClusterView, JoinRequest, JoinResponse, JoinStatus, Lineage, NodeReport, PeerAddress,
+    ReplicaProgress,
 };
 use balsa_raft_storage::files::{Files, OsFiles};
 use balsa_raft_storage::{DirectoryId, StorageError};
+use bytes::Bytes;
 
 use super::{
     DamageMonitor, Part, REPAIRED, has_returned, last_repair, record_repair, unix_time,
     unless_damaged,
 };
+use crate::credential::{Applicant, Clearance};
 use crate::directory::{DIVERGED, DataDir, LOG, MEMBER, SET_ASIDE, STATE, read_value};
 use crate::environment::{BoxFuture, Executor};
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
 use crate::membership::{self, short_hash};
 use crate::offline::Rescue;
-use crate::replica::ReplicaHandle;
+use crate::replica::{Admission, ReplicaHandle};
 use crate::runtime::NodeRuntime;
 use crate::set_aside::{
     DELETED, Immovable, PEERS, REPLACED_IN, Reason, find_obstacle, history, set_aside,
@@ -143,7 +145,9 @@ pub(crate) struct Replacement {
     asks_to_force: bool,
     /// The addresses through which the successor will look for the cluster.
     join_urls: Vec<String>,
-    peers: PeerClient,
+    applicant: Applicant,
+    /// What the operator can do if the cluster demands a credential.
+    credential_remedy: String,
     election_timeout: Duration,
     /// The most recently logged reason why the member was not replaced. It is kept to avoid logging
     /// the same reason twice in a row.
@@ -186,6 +190,11 @@ pub(super) enum Obstacle {
     Disabled,
     #[error("no snapshot has arrived: check the logs of this member and of the leader")]
     NoSnapshot,
+    #[error(
+        "it must be replaced, but authentication is enabled, and its successor would be refused: \
+         give this node the current root password, or remove it from the cluster and add it again"
+    )]
+    NoCredential,
     #[error("it cannot open connections to all other members")]
     Firewall,
     #[error("its data directory cannot be read")]
@@ -230,7 +239,8 @@ impl Replacement {
             is_read_replica: cluster.read_replica,
             asks_to_force: cluster.force_new_cluster,
             join_urls: settings.other_join_urls(),
-            peers: settings.peer_client(),
+            applicant: Applicant::new(settings),
+            credential_remedy: settings.credential_remedy(),
             election_timeout: settings.raft.election_timeout,
             logged: String::new(),
         })
@@ -247,6 +257,16 @@ impl Replacement {
         let remains =
             Remains::read(&self.data_dir, self.reserve).map_err(|_| Obstacle::Unreadable)?;
         remains.obstacle(found_at).map_or(Ok(remains), Err)
+    }
+
+    /// Whether the cluster would refuse a successor for lack of a credential, judging by this running
+    /// member's own state. This blocks.
+    pub(super) fn lacks_credential(&self, admission: &Admission) -> bool {
+        // Any id will do, since a proof is checked against the id that it was made for.
+        let successor = NodeId(1);
+        let is_denied = |proof: &[u8]| admission.clearance(successor, proof) == Clearance::Denied;
+        is_denied(&[])
+            && is_denied(&self.applicant.prove(&admission.records.challenge(), successor))
     }
 
     /// Adds addresses at which to look for the cluster. The configured addresses may not suffice:
@@ -273,7 +293,7 @@ impl Replacement {
             Err(_cancelled) => return Response::NotNow,
         };
 
-        let survey = Survey::take(runtime, &self.peers, &self.join_urls).await;
+        let survey = Survey::take(runtime, &self.applicant.peers, &self.join_urls).await;
         let views = survey.reports().filter_map(|report| match report {
             NodeReport::Running(view) => Some(view),
             NodeReport::Empty(_) | NodeReport::Waiting(_) | NodeReport::ReadReplica(_) => None,
@@ -314,6 +334,7 @@ impl Replacement {
             is_relocated: false,
             replaces: Some(damaged),
             progress: ReplicaProgress::default(),
+            proof: Some(Bytes::new()),
         })
     }
 
@@ -328,13 +349,14 @@ impl Replacement {
         let urls = may_lead.flat_map(|member| &member.peer_urls);
         let urls: BTreeSet<_> = urls.chain(&self.join_urls).collect();
         let addresses: Vec<PeerAddress> = urls.iter().filter_map(|url| url.parse().ok()).collect();
-        let timeout = self.peers.transport().handshake_timeout() + self.election_timeout;
+        let timeout = self.applicant.peers.transport().handshake_timeout() + self.election_timeout;
 
         for address in addresses {
-            let peers = self.peers.clone();
+            let applicant = self.applicant.clone();
+            let executor = runtime.clone();
             let sent = request.clone();
-            let ask = async move { peers.join(Target::Address(&address), sent, timeout).await };
-            let Ok(Ok((status, _))) = runtime.spawn(ask).await else { continue };
+            let ask = async move { applicant.join(&executor, &address, sent, timeout).await };
+            let Ok(Ok(JoinResponse { status, .. })) = runtime.spawn(ask).await else { continue };
             return match status {
                 JoinStatus::NotLeader | JoinStatus::Busy => continue,
                 JoinStatus::Learner | JoinStatus::Evicted | JoinStatus::Diverged => {
@@ -342,6 +364,9 @@ impl Replacement {
                 }
                 JoinStatus::NoQuorum | JoinStatus::OtherLearners => {
                     self.log(Response::NotNow, status)
+                }
+                JoinStatus::NoCredential => {
+                    self.log(Response::NotNow, format!("{status}: {}", self.credential_remedy))
                 }
                 JoinStatus::InUse | JoinStatus::RecentlyInUse => {
                     self.log(Response::NotNow, JoinStatus::RecentlyInUse)

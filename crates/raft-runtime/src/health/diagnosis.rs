@@ -27,6 +27,9 @@ pub struct Diagnosis {
     pub condition: Condition,
     /// Why the member is degraded; empty if it is healthy.
     pub causes: Vec<Cause>,
+    /// Whether the member knows that its writes do not commit: entries or writes have been waiting
+    /// for five seconds and none has got through, or the files of its log are lost.
+    pub is_stalled: bool,
     /// Whether the cluster can do without this member, because the other voters with intact data
     /// and a working disk form a quorum.
     pub is_dispensable: bool,
@@ -167,6 +170,7 @@ pub(super) fn diagnose(
     Diagnosis {
         condition,
         causes: checks.into_iter().filter_map(|(cause, holds)| holds.then_some(cause)).collect(),
+        is_stalled: own.is_stalled,
         is_dispensable,
         dial_errors: symptoms.dial_errors,
         sync_delay,

@@ -10,8 +10,8 @@
 //!                                           └─▶ Trust: tells the transport where to tunnel
 //! ```
 //!
-//! The monitor only collects and publishes. The decisions are in [`diagnosis`], [`incarnations`] and
-//! [`balsa_raft_driver::disk_pressure`].
+//! The monitor only collects and publishes. The decisions are in [`diagnosis`], [`stall`],
+//! [`incarnations`] and [`balsa_raft_driver::disk_pressure`].
 //!
 //! Health reports are sent on the same connection as Raft's heartbeats, and the receiver echoes
 //! each report's timestamp in its own next report. The measured round trip therefore takes the same
@@ -23,6 +23,7 @@
 
 mod diagnosis;
 mod incarnations;
+mod stall;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -38,6 +39,7 @@ use tokio::time::{Instant, sleep_until};
 pub use diagnosis::{Cause, Condition, Diagnosis};
 use diagnosis::{Reports, Symptoms, diagnose, fitness};
 use incarnations::Incarnations;
+use stall::{Progress, StallDetector};
 
 use crate::damage::Part;
 use crate::environment::watch;
@@ -109,6 +111,9 @@ struct Known {
     peers: BTreeMap<NodeId, Peer>,
     incarnations: Incarnations,
     is_lagging: bool,
+    stalls: StallDetector,
+    /// The last result of `stalls`.
+    is_stalled: bool,
     sync_delays: Samples,
     /// When each sample in `sync_delays` was taken, on this node's clock. The diagnosis ignores the
     /// sync delay once the oldest sample is too old.
@@ -199,9 +204,11 @@ impl<R: Send + 'static> HealthMonitor<R> {
 
     /// Evaluates all inputs again, and publishes the result.
     pub(crate) fn update(&self) {
-        let known = lock(&self.known);
+        let mut known = lock(&self.known);
         let status = self.workers.status();
         let now = self.start.elapsed();
+        let progress = self.progress(&status, &known, now);
+        known.is_stalled = known.stalls.is_stalled(progress, now);
         let own = self.own_report(&status, &known);
         let voters = self.connected_voters(&status, &known, &own);
         let current = known.peers.iter().filter(|(_, peer)| peer.is_current(now));
@@ -283,6 +290,11 @@ impl<R: Send + 'static> HealthMonitor<R> {
         let old = self.published.borrow();
         if old.diagnosis.causes != new.diagnosis.causes {
             log_diagnosis(&new.diagnosis);
+        }
+        match (old.diagnosis.is_stalled, new.diagnosis.is_stalled) {
+            (false, true) => tracing::warn!("this member's writes do not commit"),
+            (true, false) => tracing::info!("this member's writes are no longer stalled"),
+            _ => {}
         }
         let has_pressure_changed = old.disk_pressure != new.disk_pressure;
         if has_pressure_changed {
@@ -399,6 +411,7 @@ impl<R: Send + 'static> HealthMonitor<R> {
             is_damaged: damage.is_damaged(),
             is_state_damaged: damage.is_state_suspect() || damage.has(Part::Snapshot),
             is_repairing: damage.has_replaced_member && !status.membership.is_voter(self.member),
+            is_stalled: known.is_stalled || damage.is_log_suspended(),
             is_low_on_disk: space.needs_space(),
             spare_bytes: space.spare_bytes_for_commands(),
             disk_pressure: disk_pressure.filter(|_| status.leader == Some(self.member)),
@@ -407,6 +420,18 @@ impl<R: Send + 'static> HealthMonitor<R> {
             reached_voters: status.membership.all_voters().filter(is_reached).count() as u32,
             pending_sync: self.workers.with_core(Raft::pending_work).sync,
             ..HealthReport::default()
+        }
+    }
+
+    fn progress(&self, status: &Status, known: &Known, now: Duration) -> Progress {
+        let leader = status.leader.and_then(|leader| known.peers.get(&leader));
+        Progress {
+            last: status.last.index,
+            commit: status.commit,
+            has_pending_writes: self.workers.has_pending_writes(),
+            completed_writes: self.workers.completed_writes(),
+            is_leader_stalled: leader
+                .is_some_and(|peer| peer.is_current(now) && peer.report.is_stalled),
         }
     }
 

@@ -27,16 +27,15 @@ use balsa_raft_net::{
     ChangeFailure, ChangeOutcome, ChangeRejection, ClusterView, CommittedChange, JoinRequest,
     JoinStatus, MemberChange, MemberRecord, MemberService, ReplicaProgress, Target,
 };
+use bytes::Bytes;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
-use super::handle::{MemberRecords, RETRY_BACKOFF, ReplicaHandle};
+use super::handle::{DISK_POLL, MemberRecords, RETRY_BACKOFF, ReplicaHandle};
+use crate::credential::Clearance;
 use crate::membership::rules::{self, Cluster};
 use crate::membership::{self, ChangePolicy, InitialMember, peers};
 use crate::workers::CallError;
-
-/// How often to poll whether a change is durable.
-const DISK_POLL: Duration = Duration::from_millis(2);
 
 /// What a node needs to admit, change and remove members.
 pub(crate) struct Admission {
@@ -49,6 +48,16 @@ pub(crate) struct Admission {
     pub records: Arc<dyn MemberRecords>,
     /// Held by the leader during a membership change.
     pub lock: Mutex<()>,
+    /// Whether any caller of the peer port may join, for example because it has shown a certificate.
+    pub trusts_callers: bool,
+}
+
+impl Admission {
+    /// Whether a node that the cluster does not expect may become this member.
+    pub(crate) fn clearance(&self, member: NodeId, proof: &[u8]) -> Clearance {
+        balsa_raft_core::planted!(AdmitsStrangers, return Clearance::Granted);
+        if self.trusts_callers { Clearance::Granted } else { self.records.clearance(member, proof) }
+    }
 }
 
 impl<R: Send + 'static> ReplicaHandle<R> {
@@ -160,7 +169,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
 
         if self.workers.leadership().borrow().role != RoleName::Leader {
-            return JoinStatus::NotLeader;
+            // A node that cannot answer challenges logs why it is refused only if no member tells
+            // it to look for the leader.
+            let is_refused =
+                request.proof.is_none() && self.clearance(&request) == Clearance::Denied;
+            return if is_refused { JoinStatus::NoCredential } else { JoinStatus::NotLeader };
         }
         // A read replica does not queue for the lock; it is told to retry instead. Otherwise a
         // crowd of read replicas could keep a voter from joining.
@@ -173,6 +186,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
 
         let own =
             InitialMember { name: request.name.clone(), peer_urls: request.peer_urls.clone() };
+        // The first change may remove the member that has made the cluster expect this node, so the
+        // node is checked only once.
+        let mut clearance = None;
         loop {
             // The read confirms that this node still leads. It also waits until the state has all
             // names that members have published.
@@ -183,6 +199,12 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             else {
                 return JoinStatus::Busy;
             };
+
+            match clearance.get_or_insert_with(|| self.clearance(&request)) {
+                Clearance::Granted => {}
+                Clearance::Undecided => return JoinStatus::Busy,
+                Clearance::Denied => return JoinStatus::NoCredential,
+            }
 
             let max_learners = self.admission.policy.max_learners;
             let recorded = membership::members(&status.membership).remove(&request.member);
@@ -232,6 +254,18 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             if self.workers.change_membership(change, self.timeout).await.is_err() {
                 return JoinStatus::Busy;
             }
+        }
+    }
+
+    /// Whether the sender of a join request may be admitted, according to this node's state.
+    fn clearance(&self, request: &JoinRequest) -> Clearance {
+        let membership = self.workers.status().membership;
+        match self.admission.records.members(&membership) {
+            Ok(members) if join::is_stranger(request, &membership, &members) => {
+                self.admission.clearance(request.member, request.proof.as_deref().unwrap_or(&[]))
+            }
+            Ok(_) => Clearance::Granted,
+            Err(_) => Clearance::Undecided,
         }
     }
 
@@ -323,6 +357,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                     is_relocated: false,
                     replaces: None,
                     progress: ReplicaProgress::default(),
+                    proof: Some(Bytes::new()),
                 };
                 // Ignore the result. The next iteration checks whether the membership has the name.
                 if leader == self.member {
@@ -446,6 +481,10 @@ impl<R: Send + 'static> MemberService for NodeMemberService<R> {
             Some(node) => node.join_as_leader(request).await,
             None => JoinStatus::NotLeader,
         }
+    }
+
+    fn challenge(&self) -> Bytes {
+        self.0.upgrade().map(|node| node.admission.records.challenge()).unwrap_or_default()
     }
 
     async fn change(&self, change: MemberChange, timeout: Duration) -> ChangeOutcome {

@@ -8,12 +8,15 @@ use std::time::Duration;
 
 use balsa_raft_core::{Membership, NodeId, Status};
 use balsa_raft_driver::disk_pressure::spare_bytes_of_majority;
-use balsa_raft_net::{DiskPressure, HandshakeResponse, Lineage, MemberStatus, PeerClient};
+use balsa_raft_net::{
+    DiskPressure, HUNG_AFTER, HandshakeResponse, Lineage, MemberStatus, PeerClient,
+};
 use balsa_raft_storage::{DamageObserver, StorageError};
 use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{Admission, FormatVersions, Links, NodeObserver, Readiness};
+use crate::credential::Clearance;
 use crate::damage::Part;
 use crate::environment::{Executor, watch};
 use crate::health::{ClusterHealth, Diagnosis, HealthMonitor};
@@ -25,6 +28,9 @@ use crate::workers::{CallError, Guard, Leadership, WorkerHandle};
 
 /// The maximum backoff before a retry while there is no leader.
 pub const RETRY_BACKOFF: Duration = Duration::from_millis(20);
+
+/// How often to poll whether an entry is durable.
+pub(super) const DISK_POLL: Duration = Duration::from_millis(2);
 
 /// Sends writes, reads and membership changes to a running node.
 ///
@@ -55,7 +61,7 @@ pub struct ReplicaHandle<R> {
     /// cannot have peers.
     pub(crate) has_peer_port: bool,
     pub(crate) links: Links,
-    pub(crate) admission: Admission,
+    pub(crate) admission: Arc<Admission>,
     pub(crate) readiness: Readiness,
     /// Provides the metrics, the space monitor and the damage monitor.
     pub(crate) observer: Arc<NodeObserver>,
@@ -100,6 +106,18 @@ pub trait MemberRecords: Send + Sync {
     fn state_version(&self) -> Option<i64> {
         None
     }
+
+    /// Whether a node that the cluster does not expect may become the member with this id. `proof`
+    /// comes from its [`JoinCredential`](crate::JoinCredential), or is empty. By default, every node
+    /// may join.
+    fn clearance(&self, _member: NodeId, _proof: &[u8]) -> Clearance {
+        Clearance::Granted
+    }
+
+    /// What a node needs, besides its credential, to compute a proof. Anybody can read this.
+    fn challenge(&self) -> Bytes {
+        Bytes::new()
+    }
 }
 
 impl<R: Send + 'static> ReplicaHandle<R> {
@@ -135,6 +153,22 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         self.retry(attempt).await?;
         self.readiness.set_ready();
         Ok(())
+    }
+
+    /// Waits until this node's own log has durably stored every entry that the node has applied.
+    /// Returns `false` if that takes so long that the disk counts as hung.
+    ///
+    /// A node whose disk is slow or hangs completes writes once the other members have stored them.
+    pub async fn wait_for_own_disk(&self) -> bool {
+        let deadline = self.runtime.environment().now() + HUNG_AFTER;
+        let applied = self.status().applied;
+        while self.status().durable < applied {
+            if self.has_ended() || self.runtime.environment().now() >= deadline {
+                return false;
+            }
+            self.sleep(DISK_POLL).await;
+        }
+        true
     }
 
     /// Retries a request while there is no leader or a queue is full, until its timeout.

@@ -17,9 +17,10 @@ use balsa_raft_driver::join::{
     find_voters_fate,
 };
 use balsa_raft_net::{
-    ClusterView, EmptyNode, Epoch, HandshakeError, JoinRequest, JoinStatus, MemberStatus,
-    NodeReport, PeerAddress, PeerClient, PeerError, ReplicaProgress, Target, member_label,
+    ClusterView, EmptyNode, Epoch, HandshakeError, JoinRequest, JoinResponse, JoinStatus,
+    MemberStatus, NodeReport, PeerAddress, PeerError, ReplicaProgress, Target, member_label,
 };
+use bytes::Bytes;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -30,6 +31,7 @@ use super::port::PeerPort;
 use super::rejoin::Instance;
 use super::sole_voter::is_sole_voter;
 use super::survey::{Callers, Survey, WaitLog, may_share_join_url, poll_interval};
+use crate::credential::Applicant;
 use crate::damage::{delete_replaced_member, has_replaced_member};
 use crate::directory::{Owner, SET_ASIDE};
 use crate::environment::Executor;
@@ -235,7 +237,9 @@ pub(crate) struct JoinTask {
     /// The instance id, if it has yet to be recorded on disk. It is recorded when a leader first
     /// confirms that this node is a member.
     unconfirmed_instance: Option<Instance>,
-    peers: PeerClient,
+    applicant: Applicant,
+    /// What the operator can do if the cluster demands a credential.
+    credential_remedy: String,
     election_timeout: Duration,
     began: Instant,
     log: WaitLog,
@@ -296,6 +300,7 @@ impl JoinTask {
                 is_relocated,
                 replaces: None,
                 progress,
+                proof: Some(Bytes::new()),
             },
             joiner: Joiner::new(settings.raft.election_timeout, may_run_unconfirmed),
             join_urls: settings.cluster.join.clone(),
@@ -310,7 +315,8 @@ impl JoinTask {
             unconfirmed_instance: Instance::new(settings),
             errors: String::new(),
             urls,
-            peers: settings.peer_client(),
+            applicant: Applicant::new(settings),
+            credential_remedy: settings.credential_remedy(),
             election_timeout: settings.raft.election_timeout,
             began: Instant::now(),
             log: WaitLog::default(),
@@ -487,7 +493,8 @@ impl JoinTask {
             return response;
         }
 
-        let survey = Survey::take_with_voters(runtime, &self.peers, &self.join_urls).await;
+        let survey =
+            Survey::take_with_voters(runtime, &self.applicant.peers, &self.join_urls).await;
         let own = ReplicaView {
             member: self.request.member,
             lineage: self.request.lineage,
@@ -513,14 +520,15 @@ impl JoinTask {
         node: &ReplicaHandle<R>,
     ) -> Option<JoinStatus> {
         let leader = Target::Member(node.leadership().borrow().leader?);
-        let response = self.peers.join(leader, self.request.clone(), self.timeout()).await;
-        let (status, members) = response.ok()?;
+        let response =
+            self.applicant.peers.join(leader, self.request.clone(), self.timeout()).await;
+        let JoinResponse { status, members, .. } = response.ok()?;
         members.iter().for_each(|member| self.learn_urls(member));
         Some(status)
     }
 
     fn timeout(&self) -> Duration {
-        self.peers.transport().handshake_timeout() + self.election_timeout
+        self.applicant.peers.transport().handshake_timeout() + self.election_timeout
     }
 
     /// Sends the request to all known addresses.
@@ -528,10 +536,11 @@ impl JoinTask {
         let limit = self.timeout();
         let mut responses = JoinSet::new();
         for address in self.urls.iter().filter_map(|url| url.parse::<PeerAddress>().ok()) {
-            let peers = self.peers.clone();
+            let applicant = self.applicant.clone();
+            let executor = runtime.clone();
             let request = self.request.clone();
             let ask = async move {
-                let response = peers.join(Target::Address(&address), request, limit).await;
+                let response = applicant.join(&executor, &address, request, limit).await;
                 response.map_err(|error| (address, error))
             };
             runtime.spawn_in(&mut responses, ask);
@@ -541,7 +550,7 @@ impl JoinTask {
         let mut errors = BTreeSet::new();
         self.is_superseded = false;
         while let Some(Ok(response)) = responses.join_next().await {
-            let (status, members) = match response {
+            let JoinResponse { status, members, .. } = match response {
                 Ok(response) => response,
                 Err((address, error)) => {
                     if let PeerError::Rejected {
@@ -612,6 +621,13 @@ impl JoinTask {
         let next = self.joiner.on_response(Time(0).after(self.began.elapsed()), status);
         match (next, status) {
             (JoinAction::Wait, _) if response.is_none() => self.log.waits(&self.errors),
+            (_, JoinStatus::NoCredential) => {
+                let why = status.to_string();
+                if self.log.is_due(&why) {
+                    let remedy = &self.credential_remedy;
+                    tracing::warn!(why, remedy, "waiting to join the cluster");
+                }
+            }
             (JoinAction::Wait, _) | (_, JoinStatus::Learner) => self.log.waits(status),
             (JoinAction::Done, _) if self.log.has_waited() => tracing::info!("joined: {status}"),
             _ => {}

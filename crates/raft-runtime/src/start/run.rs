@@ -180,13 +180,14 @@ impl<R: Send + 'static> RecoveredNode<R> {
             peers: settings.peer_client(),
             has_peer_port: !port.addresses.is_empty(),
             links,
-            admission: Admission {
+            admission: Arc::new(Admission {
                 token: record.token.clone(),
                 is_restored: record.is_restored,
                 policy: settings.cluster.change_policy,
                 records,
                 lock: tokio::sync::Mutex::new(()),
-            },
+                trusts_callers: settings.network.verifies_peers() || settings.cluster.open_join,
+            }),
             readiness: Readiness::new(commit, settings.runtime.cancel_start.clone()),
             observer,
             health: Arc::new(health),
@@ -307,6 +308,7 @@ fn spawn_monitors<R: Send + 'static>(
         runtime: runtime.clone(),
         election_timeout: handle.election_timeout,
         replacement: replacement.map(Arc::new),
+        admission: Arc::clone(&handle.admission),
     };
     handle.spawn_until_ended(repairer.run());
     runtime.spawn(Scrub::run(scrub, workers.clone(), runtime.clone(), Arc::clone(observer)));

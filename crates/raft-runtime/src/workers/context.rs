@@ -143,6 +143,8 @@ pub(crate) struct WorkerContext<R> {
     /// gets an "unknown outcome" error.
     calls: Mutex<Option<PendingCalls<Caller<R>>>>,
     last_call: AtomicU64,
+    /// How many calls with a command have succeeded.
+    pub(crate) completed_writes: AtomicU64,
     /// This node's role and the current leader.
     pub leadership: watch::Sender<Leadership>,
     /// The result of the latest attempt to take a snapshot: the snapshot's index, or the error.
@@ -178,6 +180,7 @@ impl<R> WorkerContext<R> {
             raft: Mutex::new(Raft { worker: raft_worker, thread_wakes_at: Time(0) }),
             raft_buffers: Mutex::new(Buffers::new()),
             calls: Mutex::new(Some(PendingCalls::new(limits))),
+            completed_writes: AtomicU64::new(0),
             last_call: AtomicU64::new(0),
             leadership: watch::Sender::new(Leadership { role, term: hard_state.term, leader }),
             last_snapshot: watch::Sender::new(Ok(Index::ZERO)),
@@ -241,6 +244,11 @@ impl<R> WorkerContext<R> {
     /// The number of requests in flight.
     pub(crate) fn pending_calls(&self) -> u64 {
         lock(&self.calls).as_ref().map_or(0, PendingCalls::count)
+    }
+
+    /// Whether a request with a command is in flight.
+    pub(crate) fn has_pending_writes(&self) -> bool {
+        lock(&self.calls).as_ref().is_some_and(PendingCalls::has_commands)
     }
 
     /// Fails all pending calls with an unknown outcome, and admits no more requests.
@@ -509,6 +517,9 @@ impl<R> WorkerContext<R> {
             let completed: Vec<_> = outgoing.responses.drain(..).filter_map(complete).collect();
             drop(calls);
             for ((caller, _guard), result) in completed {
+                if matches!(result, Ok(Completion::Written { .. } | Completion::Committed(_))) {
+                    self.completed_writes.fetch_add(1, Ordering::Relaxed);
+                }
                 // The caller may be gone.
                 let _ = caller.map(|caller| caller.send(result));
             }

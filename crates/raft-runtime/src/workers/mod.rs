@@ -340,6 +340,16 @@ impl<R: Send + 'static> WorkerHandle<R> {
         self.context.pending_calls()
     }
 
+    /// Whether a write of this node is in flight.
+    pub(crate) fn has_pending_writes(&self) -> bool {
+        self.context.has_pending_writes()
+    }
+
+    /// How many writes of this node have succeeded.
+    pub(crate) fn completed_writes(&self) -> u64 {
+        self.context.completed_writes.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
     /// Whether the replica is ending, or has ended.
     pub fn has_ended(&self) -> bool {
         self.context.is_stopping()

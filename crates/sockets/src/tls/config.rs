@@ -130,6 +130,8 @@ pub(super) struct HandshakeConfig {
     /// The earliest expiry of this side's certificates; see
     /// [`TlsStatus::expires_at`](super::TlsStatus::expires_at).
     pub expires_at: Option<i64>,
+    /// See [`TlsStatus::ca_expires_at`](super::TlsStatus::ca_expires_at).
+    pub ca_expires_at: Option<i64>,
 }
 
 impl TlsConfig {
@@ -237,10 +239,13 @@ impl TlsConfig {
 
         let revoked = self.crl_file.as_ref().map(|path| revoked_serials(path, contents));
         let mut verifier = Verifier::new(self, revoked.transpose()?.unwrap_or_default(), &provider);
+        let mut ca_expires_at = None;
         if let Some(path) = &self.trusted_ca_file {
-            for cert in certificates(path, contents)? {
-                verifier.trust(&cert).map_err(|error| TlsError::file(path, reason(&error)))?;
+            let cas = certificates(path, contents)?;
+            for cert in &cas {
+                verifier.trust(cert).map_err(|error| TlsError::file(path, reason(&error)))?;
             }
+            ca_expires_at = first_expiry(&cas);
         }
         let verifier = Arc::new(verifier);
 
@@ -275,6 +280,7 @@ impl TlsConfig {
             client: Arc::new(client),
             verifier,
             expires_at,
+            ca_expires_at,
         })
     }
 
@@ -330,6 +336,18 @@ fn default_provider() -> Result<CryptoProvider, TlsError> {
     #[cfg(feature = "tls-aws-lc")]
     let provider = provider.or_else(|| Some(rustls::crypto::aws_lc_rs::default_provider()));
     provider.ok_or(TlsError::NoCryptoProvider)
+}
+
+/// When the first of these CAs has no valid certificate left, as a Unix timestamp.
+fn first_expiry(cas: &[CertificateDer<'_>]) -> Option<i64> {
+    let mut by_ca = BTreeMap::new();
+    for (_, ca) in cas.iter().filter_map(|der| parse_x509_certificate(der).ok()) {
+        let expires_at = ca.validity().not_after.timestamp();
+        let name_and_key = (ca.subject().as_raw().to_vec(), ca.public_key().raw.to_vec());
+        let latest = by_ca.entry(name_and_key).or_insert(expires_at);
+        *latest = expires_at.max(*latest);
+    }
+    by_ca.into_values().min()
 }
 
 fn has_name(suite: &SupportedCipherSuite, name: &str) -> bool {

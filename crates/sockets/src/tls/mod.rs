@@ -97,6 +97,9 @@ pub struct TlsStatus {
     /// The earliest expiry of this side's certificates and their intermediate CAs, as a Unix
     /// timestamp.
     pub expires_at: Option<i64>,
+    /// The earliest expiry of the CAs in [`TlsConfig::trusted_ca_file`], as a Unix timestamp. If the
+    /// file has several certificates for one CA, the one that expires last counts.
+    pub ca_expires_at: Option<i64>,
     /// Whether the files on disk are currently invalid. If so, their last valid contents are still
     /// in use.
     pub has_invalid_files: bool,
@@ -148,11 +151,18 @@ impl Tls {
     /// Returns the certificates' expiry, whether the files are valid, and the number of failed
     /// handshakes.
     pub fn status(&self) -> TlsStatus {
+        let loaded = self.0.loaded.borrow();
         TlsStatus {
-            expires_at: self.0.loaded.borrow().expires_at,
+            expires_at: loaded.expires_at,
+            ca_expires_at: loaded.ca_expires_at,
             has_invalid_files: self.0.reload_error.borrow().is_some(),
             rejected: self.0.rejected.load(Ordering::Relaxed),
         }
+    }
+
+    /// Whether a client needs a certificate from a trusted CA.
+    pub fn verifies_clients(&self) -> bool {
+        self.0.config.trusted_ca_file.is_some()
     }
 
     /// Performs the handshake as a client, without a timeout. `host` is the name or IP address that

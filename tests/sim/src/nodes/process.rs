@@ -272,6 +272,8 @@ fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
             cluster.read_replica = settings.is_read_replica;
             cluster.change_policy.read_replica_timeout = READ_REPLICA_TIMEOUT;
             cluster.replace_if_damaged = true;
+            // The simulated clients enable authentication with a root that has no password.
+            cluster.open_join = !settings.has_root_password;
             cluster.bootstrap_member = settings.bootstrap_member.clone();
             cluster.join_existing = settings.join_existing;
             cluster.force_new_cluster = settings.force;

@@ -7,16 +7,13 @@ use balsa_testkit::repository;
 const LIMITS: &str = "crates/kv-statemachine/src/types/limits.rs";
 
 #[test]
-fn kvctl_the_console_and_the_alerts_warn_at_the_same_thresholds() {
-    let kvctl = |name| constant("crates/cli/src/health.rs", name);
-    let console = |name| constant("console/src/views/health.ts", name);
-    assert_eq!(kvctl("MAX_LAG"), console("MAX_LAG"));
-    assert_eq!(kvctl("MAX_QUOTA_SHARE"), console("QUOTA_WARNING"));
-    assert_eq!(kvctl("MIN_FREE_BYTES"), console("FREE_WARNING"));
-    assert_eq!(kvctl("MAX_STANDBY_LAG_MS"), console("MAX_STANDBY_LAG_MS"));
+fn the_verdict_and_the_alerts_warn_at_the_same_thresholds() {
+    let alert = |metric| number_after("deploy/monitoring/alerts.yaml", metric);
+    let lag_ms = constant("crates/health/src/cluster.rs", "MAX_STANDBY_LAG_MS");
+    assert_eq!(lag_ms, 1000.0 * alert("(balsa_standby_lag_seconds"));
 
-    let alert = number_after("deploy/monitoring/alerts.yaml", "(balsa_standby_lag_seconds");
-    assert_eq!(kvctl("MAX_STANDBY_LAG_MS"), 1000.0 * alert);
+    let days = constant("crates/health/src/member.rs", "MIN_VALID_DAYS");
+    assert_eq!(days, alert("expires within"));
 }
 
 #[test]

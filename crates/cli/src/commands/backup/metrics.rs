@@ -50,12 +50,13 @@ pub(crate) async fn serve(
         };
 
         let status = status();
+        let readiness = status.check(settings);
         let metrics = Bytes::from(render(&status, settings));
         let respond = service_fn(move |request: Request<_>| {
-            let (code, page) = match request.uri().path() {
-                "/readyz" if status.is_recording => (StatusCode::OK, "ok\n".into()),
-                "/readyz" => {
-                    (StatusCode::SERVICE_UNAVAILABLE, "not recording; see the log\n".into())
+            let (code, page) = match (request.uri().path(), readiness) {
+                ("/readyz", Ok(())) => (StatusCode::OK, "ok\n".into()),
+                ("/readyz", Err(why)) => {
+                    (StatusCode::SERVICE_UNAVAILABLE, format!("{why}; see the log\n").into())
                 }
                 _ => (StatusCode::OK, metrics.clone()),
             };

@@ -2,6 +2,7 @@
 
 mod metrics;
 
+use std::pin::pin;
 use std::time::Duration;
 
 use balsa_backup::{
@@ -10,6 +11,7 @@ use balsa_backup::{
 };
 use balsa_go_syntax::format_duration;
 use serde_json::json;
+use tokio::time::timeout;
 
 use super::process::ShutdownSignals;
 use crate::args::{BackupCommand, GlobalFlags, RecordArgs, RestoreArgs};
@@ -27,7 +29,9 @@ pub(crate) async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result
     match command {
         BackupCommand::Record(args) => record(globals, &args).await,
         BackupCommand::List(archive) => list(globals, &Archive::at(&archive.location)?).await,
-        BackupCommand::Verify(archive) => verify(&Archive::at(&archive.location)?).await,
+        BackupCommand::Verify { archive, source_is_gone } => {
+            verify(&Archive::at(&archive.location)?, source_is_gone).await
+        }
         BackupCommand::Prune { archive, retention } => {
             let PruneReport { snapshots, segments, .. } =
                 Archive::at(&archive.location)?.prune(retention).await?;
@@ -36,8 +40,7 @@ pub(crate) async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result
             )
         }
         BackupCommand::Accept { archive, source } => {
-            let accepted =
-                Archive::at(&archive.location)?.accept_history(source.as_deref()).await?;
+            let accepted = accept(&Archive::at(&archive.location)?, source.as_deref()).await?;
             let text = format!(
                 "Accepted {accepted}\n\
                  The recorder resumes after its next poll. The earlier history will expire after \
@@ -127,16 +130,29 @@ async fn list(globals: &GlobalFlags, archive: &Archive) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn verify(archive: &Archive) -> Result<(), Failure> {
-    let report = archive.verify().await?;
+async fn accept(archive: &Archive, source: Option<&str>) -> Result<String, Failure> {
+    let mut accepting = pin!(archive.accept_history(source));
+    if let Ok(accepted) = timeout(Duration::from_secs(2), &mut accepting).await {
+        return Ok(accepted?);
+    }
+    terminal::print_note("waiting to see whether a recorder halts");
+    Ok(accepting.await?)
+}
+
+async fn verify(archive: &Archive, is_source_gone: bool) -> Result<(), Failure> {
+    let mut bar = ProgressBar::new();
+    let report = archive.verify_with_progress(&mut |fraction| bar.show(fraction)).await?;
+    drop(bar);
     for problem in &report.problems {
         terminal::print_error(format_args!("Error: {problem}"));
     }
 
-    if report.is_stale && report.last_revision.is_some() {
+    let lacks_writes = report.is_stale && !is_source_gone;
+    if lacks_writes && report.last_revision.is_some() {
         terminal::print_error(format_args!(
-            "Warning: nothing was recorded for {}. The recorder is not running, has halted, or \
-             cannot reach the source or the archive",
+            "Error: nothing was recorded for {}, by this machine's clock. The recorder is not \
+             running, has halted, or cannot reach the source or the archive. If the cluster is \
+             down or lost, add --source-is-gone",
             age(report.recorded_at)
         ));
     }
@@ -151,7 +167,7 @@ async fn verify(archive: &Archive) -> Result<(), Failure> {
         report.last_revision.ok_or_else(nothing)?
     );
     terminal::print(text.as_bytes())?;
-    if report.problems.is_empty() { Ok(()) } else { Err(Failure::reported()) }
+    if report.problems.is_empty() && !lacks_writes { Ok(()) } else { Err(Failure::reported()) }
 }
 
 async fn rebuild(archive: &Archive, approve: Option<u64>) -> Result<(), Failure> {

@@ -32,14 +32,11 @@ pub(super) async fn query(settings: &Settings, connection: &Connection) -> Resul
     let (members, has_quorum) = tokio::join!(members, has_quorum);
 
     let mut cluster = MembersResponse { members, ..MembersResponse::default() };
-    // Listing the alarms needs a quorum, but the status has them too, as `memberID:1 alarm:NOSPACE`.
-    for (id, alarm) in own.errors.iter().filter_map(|error| error.trim().split_once("alarm:")) {
-        let id = id.trim().trim_start_matches("memberID:");
-        // The id is decimal or hexadecimal, depending on etcd's version.
-        let is_named = |member: u64| id == format!("{member:x}") || id == member.to_string();
-        match cluster.members.iter_mut().find(|member| is_named(member.id)) {
-            Some(member) => member.alarms.push(alarm.to_owned()),
-            None => cluster.is_fenced |= alarm == "CORRUPT",
+    for alarm in endpoint::alarms_in(&own) {
+        match cluster.members.iter_mut().find(|member| alarm.has_id(|id| id == member.id)) {
+            Some(member) => member.alarms.push(alarm.name.to_owned()),
+            None if alarm.is_fence() => cluster.is_fenced = true,
+            None => cluster.alarms.push(alarm.name.to_owned()),
         }
     }
     Ok(Report::new(&cluster, has_quorum.then_some(own.leader)))

@@ -1,4 +1,4 @@
-//! `status`: shows whether the cluster is [healthy](crate::health), and one row for each member.
+//! `status`: shows whether the cluster is [healthy](balsa_health), and one row for each member.
 //!
 //! All endpoints are asked at once. A Balsa member reports on its whole cluster. In an [`etcd`]
 //! cluster, each member must be asked separately.
@@ -17,6 +17,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::{Instant, timeout, timeout_at};
 use tonic::Code;
 
+use super::endpoint::failed_check;
 use crate::args::GlobalFlags;
 use crate::connection::{Connection, Servers, fetch_page, is_login_error};
 use crate::failure::{ExitKind, Failure, NO_LEADER, RetryPolicy};
@@ -31,8 +32,7 @@ use report::Report;
 /// peers before it responds.
 const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
-const NOT_READY: &str =
-    "the member is running, but has not caught up with a leader since its start";
+const NOT_READY: &str = "the member is running, but serves no clients yet";
 
 /// Prints the status.
 ///
@@ -53,7 +53,7 @@ pub(crate) async fn run(globals: &GlobalFlags) -> Result<(), Failure> {
         terminal::print(format!("{}\n", serde_json::json!(report)).as_bytes())?;
     } else {
         terminal::print(report.to_text().as_bytes())?;
-        report.problems.iter().for_each(terminal::print_note);
+        report.notes.iter().for_each(terminal::print_note);
     }
     if report.can_serve { Ok(()) } else { Err(Failure::reported()) }
 }
@@ -92,13 +92,11 @@ async fn query_all(settings: &Settings) -> Result<Report, Failure> {
 async fn query(settings: &Settings, endpoint: &str) -> Result<Report, Failure> {
     let mut connection = match Connection::open(settings, endpoint).await {
         Ok(connection) => connection,
-        Err(_) if is_waiting(settings, endpoint).await => {
-            return Err(Failure {
-                retry: RetryPolicy::All,
-                ..Failure::new(ExitKind::Error, NOT_READY)
-            });
+        Err(failure) => {
+            let Some(reason) = waits_for(settings, endpoint).await else { return Err(failure) };
+            let not_ready = Failure::new(ExitKind::Error, NOT_READY).with_hint(reason);
+            return Err(Failure { retry: RetryPolicy::All, ..not_ready });
         }
-        Err(failure) => return Err(failure),
     };
     let login = connection.log_in_if_leader_is_known(settings).await;
     // Without a leader, go on: the server may need no login, or accept the client's certificate.
@@ -121,9 +119,11 @@ async fn query(settings: &Settings, endpoint: &str) -> Result<Report, Failure> {
     report
 }
 
-/// Whether the endpoint is a member that is running but not ready. Such a member serves only its
-/// health checks.
-async fn is_waiting(settings: &Settings, endpoint: &str) -> bool {
+/// What the endpoint waits for, if it is a member that is running but not ready. Such a member
+/// serves only its health checks.
+async fn waits_for(settings: &Settings, endpoint: &str) -> Option<String> {
     let page = timeout(settings.dial_timeout, fetch_page(settings, endpoint, "/readyz")).await;
-    matches!(page, Ok(Ok(page)) if page.split(' ').nth(1) == Some("503"))
+    let page = page.ok()?.ok().filter(|page| page.split(' ').nth(1) == Some("503"))?;
+    let reason = failed_check(&page).and_then(|check| check.split_once("failed: "));
+    Some(reason.map_or("its log says why", |(_, reason)| reason).to_owned())
 }

@@ -1,38 +1,41 @@
 //! What `status` prints, as a table or as JSON.
 
 use balsa_proto::balsa::monitor::v1::member_status::Role;
-use balsa_proto::balsa::monitor::v1::{Member, MemberStatus, MembersResponse};
+use balsa_proto::balsa::monitor::v1::{Member, MemberStatus, MembersResponse, Problem, Verdict};
 use serde::Serialize;
 
 use super::NOT_READY;
 use crate::failure::{Failure, NO_LEADER};
-use crate::health::{self, Verdict};
 use crate::print::format_size;
 
 const MAX_WIDTH: usize = 80;
 const GAP: &str = "  ";
-const HEADINGS: [&str; 6] = ["NAME", "ROLE", "ENDPOINT", "LAG", "SIZE", "PROBLEM"];
+const HEADINGS: [&str; 7] = ["NAME", "ROLE", "ENDPOINT", "LAG", "SIZE", "VERSION", "PROBLEM"];
 
 /// The steps for narrowing the table, applied in order until it fits. Each step shrinks one column,
 /// at most to the given width. A width of 0 drops the column. Names and roles are never truncated,
 /// since scripts read them.
-const NARROWING: [(&str, usize); 7] = [
+const NARROWING: [(&str, usize); 8] = [
     ("ENDPOINT", 21),
     ("PROBLEM", 14),
     ("ENDPOINT", 8),
     ("ENDPOINT", 0),
     ("LAG", 0),
     ("SIZE", 0),
+    ("VERSION", 0),
     ("PROBLEM", 0),
 ];
 
 /// The status of a cluster. The fields are those of the JSON.
 #[derive(Serialize)]
 pub(super) struct Report {
-    verdict: &'static str,
+    verdict: String,
     summary: String,
     pub can_serve: bool,
-    pub problems: Vec<String>,
+    problems: Vec<String>,
+    /// The problems, each with its advice.
+    #[serde(skip)]
+    pub notes: Vec<String>,
     members: Vec<Row>,
     /// False if the report comes from a read replica, which could not ask the other read replicas
     /// for their status.
@@ -49,24 +52,30 @@ struct Row {
     endpoint: Option<String>,
     lag: Option<u64>,
     state_bytes: Option<u64>,
-    problems: Vec<&'static str>,
+    version: Option<String>,
+    problems: Vec<String>,
 }
 
 impl Report {
-    /// Builds a report. The arguments are the same as for [`health::diagnose`].
+    /// Builds a report. The arguments are the same as for [`balsa_health::diagnose`].
     pub(super) fn new(cluster: &MembersResponse, confirmed_leader: Option<u64>) -> Report {
-        let verdict = health::diagnose(cluster, confirmed_leader);
+        let verdict = balsa_health::diagnose(cluster, confirmed_leader);
         let rows = cluster.members.iter().map(|member| Row::new(member, cluster, &verdict));
         let mut members: Vec<Row> = rows.collect();
         members.sort_by(|one, other| one.name.cmp(&other.name));
 
+        let note = |problem: &Problem| format!("{}. {}", problem.title, problem.advice);
         Report {
             verdict: verdict.state,
-            can_serve: verdict.can_serve(),
+            can_serve: verdict.can_serve,
             summary: verdict.summary,
-            problems: verdict.problems.into_iter().map(|problem| problem.message).collect(),
+            notes: verdict.problems.iter().map(note).collect(),
+            problems: verdict.problems.into_iter().map(|problem| problem.title).collect(),
             members,
-            is_complete: cluster.members.iter().all(|member| health::was_asked(member, cluster)),
+            is_complete: cluster
+                .members
+                .iter()
+                .all(|member| balsa_health::was_asked(member, cluster)),
         }
     }
 
@@ -77,7 +86,7 @@ impl Report {
         let (verdict, summary) = if failures.iter().any(lacks_leader) {
             ("No leader", "a login needs a leader, so only the given endpoints are shown")
         } else if failures.iter().any(|failure| failure.message() == NOT_READY) {
-            ("Not ready", "these members serve once a majority of the voters is running")
+            ("Not ready", "no endpoint serves clients yet")
         } else {
             ("Unreachable", "no endpoint responds")
         };
@@ -85,7 +94,8 @@ impl Report {
         let mut problems = Vec::new();
         let mut members = Vec::new();
         for (endpoint, failure) in endpoints.iter().zip(failures) {
-            problems.push(format!("{endpoint}: {}", failure.message()));
+            let reason = failure.hint.as_deref().filter(|_| failure.message() == NOT_READY);
+            problems.push(format!("{endpoint}: {}", reason.unwrap_or(failure.message())));
             let problem = match failure.message() {
                 NO_LEADER => "no leader",
                 NOT_READY => "not ready",
@@ -93,14 +103,15 @@ impl Report {
             };
             members.push(Row {
                 endpoint: Some(endpoint.clone()),
-                problems: vec![problem],
+                problems: vec![problem.to_owned()],
                 ..Row::default()
             });
         }
         Report {
-            verdict,
+            verdict: verdict.to_owned(),
             summary: summary.to_owned(),
             can_serve: false,
+            notes: problems.clone(),
             problems,
             members,
             is_complete: false,
@@ -133,29 +144,29 @@ impl Row {
     fn new(member: &Member, cluster: &MembersResponse, verdict: &Verdict) -> Row {
         let status = member.status.as_ref();
         let role = match status.map(MemberStatus::role) {
-            _ if verdict.leader == Some(member.id) => Some("leader"),
+            _ if verdict.leader == member.id => Some("leader"),
             _ if member.is_read_replica => Some("replica"),
             _ if member.is_learner => Some("learner"),
             Some(Role::Leader) => Some("deposed"),
-            role => role.map(health::role_name),
+            role => role.map(balsa_health::role_name),
         };
-        let labels = verdict.problems.iter().filter_map(|problem| problem.member);
-        let mut problems: Vec<_> =
-            labels.filter(|(id, _)| *id == member.id).map(|(_, label)| label).collect();
+        let own = verdict.problems.iter().filter(|problem| problem.member == member.id);
+        let mut problems: Vec<_> = own.map(|problem| problem.label.clone()).collect();
         problems.dedup();
 
         Row {
             id: Some(format!("{:x}", member.id)),
-            name: Some(health::display_name(member.id, &member.name)),
+            name: Some(balsa_health::display_name(member.id, &member.name)),
             role,
             endpoint: member.client_urls.first().cloned(),
-            lag: status.map(|status| health::lag(status, cluster)),
+            lag: status.map(|status| balsa_health::lag(status, cluster)),
             state_bytes: status.map(|status| status.state_bytes),
+            version: status.map(|status| status.version.clone()),
             problems,
         }
     }
 
-    fn cells(&self) -> [String; 6] {
+    fn cells(&self) -> [String; 7] {
         let address = |url: &str| url.replace("http://", "").replace("https://", "");
         let cells = [
             self.name.clone(),
@@ -163,13 +174,14 @@ impl Row {
             self.endpoint.as_deref().map(address),
             self.lag.map(|lag| lag.to_string()),
             self.state_bytes.map(format_size),
+            self.version.clone(),
             Some(self.problems.join(", ")),
         ];
         cells.map(|cell| cell.as_deref().unwrap_or("-").replace(char::is_control, "?"))
     }
 }
 
-fn column_widths(rows: &[[String; 6]]) -> [usize; 6] {
+fn column_widths(rows: &[[String; 7]]) -> [usize; 7] {
     let widest = |column: usize| rows.iter().map(|row| row[column].chars().count()).max();
     let mut widths = std::array::from_fn(|column| widest(column).unwrap_or(0));
 

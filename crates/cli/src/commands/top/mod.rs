@@ -25,10 +25,10 @@ use super::process::ShutdownSignals;
 use crate::args::{GlobalFlags, TopArgs};
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{ExitKind, Failure, RetryPolicy};
-use crate::health::role_name;
 use crate::print::{Format, unsupported};
 use crate::settings::Settings;
 use crate::terminal;
+use balsa_health::role_name;
 use rates::{Activity, Cluster, MemberView, PrefixView, Quantiles, Rates};
 use view::View;
 

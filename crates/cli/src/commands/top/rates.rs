@@ -7,8 +7,6 @@ use balsa_proto::balsa::monitor::v1::{
     ClientLoad, Durations, Member, MemberStatus, MembersResponse, Prefix, PrefixesResponse,
 };
 
-use crate::health;
-
 /// Remembers the last status of each member.
 #[derive(Default)]
 pub(crate) struct Rates {
@@ -81,17 +79,18 @@ impl Rates {
     /// Builds the view of the cluster from the response to a poll. Each member's rates are computed
     /// by comparing its counters with those from its previous response.
     pub(crate) fn update(&mut self, response: MembersResponse) -> Cluster {
-        let verdict = health::diagnose(&response, None);
-        let asked = response.members.iter().filter(|member| health::was_asked(member, &response));
+        let verdict = balsa_health::diagnose(&response, None);
+        let asked =
+            response.members.iter().filter(|member| balsa_health::was_asked(member, &response));
         let members = asked.map(|member| {
-            let lag = member.status.as_ref().map(|status| health::lag(status, &response));
-            self.member(member.clone(), verdict.leader.and(lag))
+            let lag = member.status.as_ref().map(|status| balsa_health::lag(status, &response));
+            self.member(member.clone(), lag.filter(|_| verdict.leader != 0))
         });
         let mut members: Vec<MemberView> = members.collect();
         members.sort_by_key(|member| member.id);
         self.earlier.retain(|id, _| members.iter().any(|member| member.id == *id));
 
-        let problems = verdict.problems.into_iter().map(|problem| problem.message).collect();
+        let problems = verdict.problems.into_iter().map(|problem| problem.title).collect();
         Cluster { id: response.cluster, problems, members }
     }
 

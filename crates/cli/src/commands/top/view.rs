@@ -23,8 +23,8 @@ use ratatui::widgets::{Cell, Row, Table, Widget};
 use super::rates::{
     Activity, Cluster, MemberView, PrefixView, Quantiles, StatusView, space, writes,
 };
-use crate::health::{display_name, role_name};
 use crate::print::format_size;
+use balsa_health::{display_name, role_name};
 
 /// Explains to the user how prefixes are chosen.
 pub(crate) const PREFIX_RULE: &str = "A prefix ends with / or :. One with more than half of the total is \

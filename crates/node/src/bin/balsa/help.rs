@@ -15,12 +15,15 @@ pub(crate) const HAS_ROCKSDB: bool = cfg!(feature = "rocksdb");
 /// The name of this build.
 pub(crate) const BUILD: &str = if HAS_ROCKSDB { "full" } else { "small, without RocksDB" };
 
+/// The commit from which this program was built, or `unknown`.
+const COMMIT: &str = env!("BALSA_COMMIT");
+
 /// The text of `--version`. Scripts look for the first line.
 pub(crate) fn version() -> String {
     let console = if has_console() { "included" } else { "missing" };
     format!(
-        "etcd Version: {API_VERSION}\nBalsa Version: {BALSA_VERSION}\nBuild: {BUILD}\n\
-         Web Console: {console}\nFormat Version: {FORMAT_VERSION}\nOS/Arch: {OS}/{ARCH}\n"
+        "etcd Version: {API_VERSION}\nBalsa Version: {BALSA_VERSION}\nGit SHA: {COMMIT}\n\
+         Build: {BUILD}\nWeb Console: {console}\nFormat Version: {FORMAT_VERSION}\nOS/Arch: {OS}/{ARCH}\n"
     )
 }
 

@@ -136,9 +136,16 @@ impl RestoreOptions {
             leases,
             users,
             keys_of_missing_leases,
+            has_corruption_alarm,
             ..
         } = restored?;
 
+        if has_corruption_alarm {
+            eprintln!(
+                "balsa: the backup has the alarm CORRUPT, so the cluster will reject writes. If the \
+                 data is right, run `kvctl alarm disarm` after the start"
+            );
+        }
         if keys_of_missing_leases > 0 {
             eprintln!(
                 "balsa: keys whose lease is missing will never expire: {keys_of_missing_leases}"

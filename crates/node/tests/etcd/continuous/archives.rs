@@ -144,7 +144,7 @@ async fn a_damaged_missing_or_foreign_segment_is_named() {
     let foreign = Path::new(&other.location).join(&name);
     until_blocking("the other archive's segment", || foreign.exists());
     drop(recorders);
-    archive.run("backup verify ARCHIVE").expect("the archive is intact");
+    archive.run("backup verify ARCHIVE --source-is-gone").expect("the archive is intact");
 
     let mut flipped = fs::read(&path).expect("read");
     flipped[20] ^= 1;
@@ -326,7 +326,7 @@ async fn retention_keeps_a_restorable_archive_and_metrics_show_its_age() {
     assert_eq!(recorder.stop(cli::Signal::TERM), Some(0));
     archive.run("backup prune ARCHIVE --retention 1ms").expect("prune");
     assert!(files(&archive, "snapshots").len() <= 2);
-    archive.run("backup verify ARCHIVE").expect("the archive is intact");
+    archive.run("backup verify ARCHIVE --source-is-gone").expect("the archive is intact");
 }
 
 /// The files in a subdirectory of a local archive, in order.

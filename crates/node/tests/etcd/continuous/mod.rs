@@ -2,6 +2,8 @@
 
 mod archives;
 mod buckets;
+mod faulty_buckets;
+mod root_passwords;
 mod standbys;
 
 use std::path::Path;

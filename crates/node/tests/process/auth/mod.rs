@@ -3,5 +3,7 @@
 //! Requests are written as `Method {fields}`, with the fields in YAML.
 
 mod attacks;
+mod joining;
 mod logins;
 mod restarts;
+mod streams;

@@ -45,7 +45,9 @@ async fn the_archive_of_every_release_is_restored() {
     for (release, _) in releases() {
         let mut cluster = clusters::unstarted(1, &[]);
         unpack(&format!("releases/{release}/archive.tar.xz"), &cluster);
-        for command in ["backup verify archive", "backup restore archive restored.db"] {
+        for command in
+            ["backup verify archive --source-is-gone", "backup restore archive restored.db"]
+        {
             let mut kvctl = Command::new(binaries::kvctl());
             output_of(kvctl.args(command.split(' ')).current_dir(cluster.directory()));
         }

@@ -4,8 +4,11 @@ use std::env;
 use std::path::{Path, PathBuf};
 
 use balsa_testkit::binaries::{self, build_with_script};
+use balsa_testkit::process::cli::Running;
+use balsa_testkit::process::joining::use_join;
 use balsa_testkit::process::snapshots::INSTALLED;
 use balsa_testkit::process::{Cluster, Load, NO_ELECTIONS, STEP_TIMEOUT};
+use balsa_testkit::wait::until_blocking;
 
 use crate::clusters;
 
@@ -59,6 +62,28 @@ async fn a_cluster_is_upgraded_from_the_latest_release_and_rolled_back() {
         cluster.verify(&record).await;
     }
     println!("{} acknowledged writes are on every member", record.acknowledged());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "builds the latest release; run by `make test-long`"]
+async fn a_node_of_the_latest_release_joins_a_protected_cluster_once_root_has_added_it() {
+    let mut cluster = clusters::unstarted(4, &["--root-password=secret"]);
+    use_join(&mut cluster, 3);
+    cluster.process(3).spec_mut().program = released_server();
+    cluster.spawn().expect("start the nodes");
+    cluster.wait_for_log(3, &["no valid credential", "member add"]).await;
+
+    let endpoints = cluster.endpoints();
+    let add =
+        format!("--user root:secret member add n4 --learner --peer-urls={}", cluster.peer_url(3));
+    until_blocking("the new member", || {
+        Running::start(&binaries::kvctl(), &endpoints[0], &add).wait().success()
+    });
+    until_blocking("the promotion", || {
+        Running::start(&binaries::kvctl(), &endpoints[3], "--user root:secret put a b")
+            .wait()
+            .success()
+    });
 }
 
 /// The server of the latest release: the program in `RELEASED_BALSA`, or else one that is built from

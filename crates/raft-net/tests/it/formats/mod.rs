@@ -13,6 +13,9 @@ use crate::frames;
 
 const FILE: &str = "tests/it/formats/previous.txt";
 
+/// A field that the previous release lacks, with the value that its frames must yield.
+const NEW_FIELD: &str = "is_stalled: false, ";
+
 #[test]
 fn frames_of_the_previous_version_are_read_and_written_the_same() {
     if std::env::var_os("UPDATE_PREVIOUS_FORMAT").is_some() {
@@ -25,7 +28,8 @@ fn frames_of_the_previous_version_are_read_and_written_the_same() {
         let byte = |at| u8::from_str_radix(&hex[at..at + 2], 16).expect("decode hex");
         let bytes: Vec<u8> = (0..hex.len()).step_by(2).map(byte).collect();
         let frame = codec::decode(&bytes).unwrap_or_else(|error| panic!("{error}: {shown}"));
-        assert_eq!(frame.to_string().trim_end(), shown);
+        let decoded = frame.to_string().replace(NEW_FIELD, "");
+        assert_eq!(decoded.trim_end(), shown.replace(NEW_FIELD, ""));
         assert_eq!(codec::encode(&frame), bytes, "{shown}");
     }
 }

@@ -228,7 +228,10 @@ fn flags(settings: &DevConfig, index: u16, data_dir: &Path) -> Vec<String> {
     }
 
     let words = flags.into_iter().flat_map(|(flag, value)| [flag.to_string(), value]);
-    words.chain(is_replica.then(|| table::READ_REPLICA.to_string())).collect()
+    // This command has no password to give to a new node.
+    let open_join = settings.host.is_loopback().then_some(table::OPEN_JOIN);
+    let switches = [open_join, is_replica.then_some(table::READ_REPLICA)];
+    words.chain(switches.into_iter().flatten().map(|flag| flag.to_string())).collect()
 }
 
 /// Turns a JSON line of the log into its level, its message and its fields.

@@ -208,23 +208,30 @@ impl Settings {
 /// Reads the root password. An unusable password is an error rather than a warning, since the store
 /// would otherwise be open to everyone.
 fn root_password(values: &Values) -> Result<Option<RootPassword>, FlagError> {
-    let (flag, text) = match (values.given(ROOT_PASSWORD), values.given(ROOT_PASSWORD_FILE)) {
-        (None, None) => return Ok(None),
-        (Some(password), None) => (ROOT_PASSWORD, password.text.to_owned()),
+    match (values.given(ROOT_PASSWORD), values.given(ROOT_PASSWORD_FILE)) {
+        (None, None) => Ok(None),
+        (Some(password), None) => checked_password(ROOT_PASSWORD, password.text).map(Some),
         (None, Some(file)) => {
-            let text = fs::read_to_string(file.text).map_err(|error| {
-                FlagError::Unavailable(format!("{ROOT_PASSWORD_FILE} {}: {error}", file.text))
-            })?;
-            (ROOT_PASSWORD_FILE, text.trim_end_matches(['\r', '\n']).to_owned())
+            let path = file.text.to_owned();
+            let password = password_in(&path)?;
+            Ok(Some(password.reloading(move || password_in(&path).ok())))
         }
         (Some(_), Some(_)) => {
             let why = format!("set either {ROOT_PASSWORD} or {ROOT_PASSWORD_FILE}");
-            return Err(FlagError::Invalid(why));
+            Err(FlagError::Invalid(why))
         }
-    };
+    }
+}
 
+fn password_in(path: &str) -> Result<RootPassword, FlagError> {
+    let text = fs::read_to_string(path)
+        .map_err(|error| FlagError::Unavailable(format!("{ROOT_PASSWORD_FILE} {path}: {error}")))?;
+    checked_password(ROOT_PASSWORD_FILE, text.trim_end_matches(['\r', '\n']))
+}
+
+fn checked_password(flag: Flag, text: &str) -> Result<RootPassword, FlagError> {
     let invalid = || FlagError::Invalid(format!("{flag}: the password must have 1 to 72 bytes"));
-    RootPassword::new(&text).map(Some).ok_or_else(invalid)
+    RootPassword::new(text).ok_or_else(invalid)
 }
 
 /// Returns the archive in `--restore-from`, if the flag names one. The flags are validated at every

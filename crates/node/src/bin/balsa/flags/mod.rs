@@ -362,8 +362,7 @@ tls-max-version: 'TLS1.3'
                 "out of range; using 1",
             ),
             (
-                "--peer-auto-tls --peer-client-cert-auth --peer-trusted-ca-file=a \
-                 --peer-crl-file=a --peer-cert-allowed-cn=a",
+                "--peer-auto-tls --peer-client-cert-auth",
                 "--peer-auto-tls",
                 "anyone can connect to the peer port",
             ),

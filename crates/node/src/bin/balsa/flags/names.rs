@@ -29,6 +29,11 @@ pub(crate) const FLAGS: NodeSettingNames = NodeSettingNames {
         add_member: |member| {
             format!("kvctl member add {} --peer-urls={}", member.name, member.peer_urls.join(","))
         },
+        credential: "root's current password with --root-password-file",
+        add_learner: |member| {
+            let urls = member.peer_urls.join(",");
+            format!("kvctl member add {} --learner --peer-urls={urls}", member.name)
+        },
     },
     data_dir: "--data-dir",
     bump_revision: "--bump-revision 1000000000 --mark-compacted",

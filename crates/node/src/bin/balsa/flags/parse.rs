@@ -147,14 +147,13 @@ pub(super) fn metrics_level(value: Value<'_>, warnings: &mut Vec<String>) -> Met
 }
 
 pub(super) fn allowed_hosts(value: Value<'_>) -> Vec<String> {
-    let hosts: Vec<String> = value.text.split(',').map(str::to_owned).collect();
-    if hosts.iter().any(|host| host == "*") { vec![] } else { hosts }
+    value.text.split(',').map(str::to_owned).collect()
 }
 
 /// Parses `--cors`. As in etcd, each origin must include its port.
 pub(super) fn allowed_origins(value: Value<'_>) -> Result<Vec<String>, FlagError> {
     if value.text == "*" {
-        return Ok(vec![]);
+        return Ok(vec![value.text.to_owned()]);
     }
     let check = |origin: &str| Url::parse(origin).map(|_| origin.to_owned());
     let origins: Result<_, _> = value.text.split(',').map(str::trim).map(check).collect();

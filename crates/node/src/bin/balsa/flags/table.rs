@@ -293,11 +293,12 @@ flags! {
     TLS_MAX_VERSION: Text("tls-max-version", "");
     /// years that a self-signed certificate is valid
     SELF_SIGNED_CERT_VALIDITY: Number("self-signed-cert-validity", "1");
-    /// allowed CORS origins: URL,URL; * or empty: all
-    CORS: Text("cors", "*"),
+    /// allowed CORS origins: URL,URL; *: all; empty: all, but only while authentication is enabled
+    CORS: Text("cors", ""),
         given => config.api.allowed_origins = parse::allowed_origins(value)?;
-    /// allowed host names of HTTP requests, comma-separated; * or empty: all
-    HOST_WHITELIST: Text("host-whitelist", "*"),
+    /// allowed host names of HTTP requests, comma-separated; *: all; empty: all, but without
+    /// authentication, browsers need an IP address, a local name or an advertised one
+    HOST_WHITELIST: Text("host-whitelist", ""),
         given => config.api.allowed_hosts = parse::allowed_hosts(value);
     /// type of auth tokens: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m]
     AUTH_TOKEN: Text("auth-token", "simple"),
@@ -310,8 +311,8 @@ flags! {
         given => if let cost @ 4..=31_u64 = value.number()? {
             config.auth.bcrypt_cost = cost as u32;
         };
-    /// if there is no user root, create it with this password and enable authentication; prefer the
-    /// variable ETCD_ROOT_PASSWORD, since other users can see a command line
+    /// root's password: a new cluster has authentication enabled, and a new member may join; prefer
+    /// the variable ETCD_ROOT_PASSWORD, since other users can see a command line
     ROOT_PASSWORD: Text("root-password", "");
     /// like --root-password, with the password in this file
     ROOT_PASSWORD_FILE: Text("root-password-file", "");
@@ -429,6 +430,10 @@ flags! {
     /// removed joins again only when it is started with a different id
     INSTANCE_ID: Text("instance-id", ""),
         given => config.cluster.instance_id = Some(value.text.to_owned());
+    /// let nodes join without a credential although authentication is enabled; set it on all
+    /// members, and only if a firewall protects the peer port
+    OPEN_JOIN: Bool("open-join", "false"),
+        given => config.cluster.open_join = value.switch()?;
     /// with --join: run as a read replica, which serves the whole API but never votes
     READ_REPLICA: Bool("read-replica", "false"),
         given => config.cluster.read_replica = value.switch()?;

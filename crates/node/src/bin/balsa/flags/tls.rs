@@ -113,7 +113,7 @@ impl PortFlags {
         let is_self_signed = cert.is_none() && values.get(self.auto_tls).switch()?;
         let client_cert = self.client_cert.map(|flags| cert_files(values, flags));
         let skips_address_check = self.skip_address_check.map(|flag| values.get(flag).switch());
-        let mut config = TlsConfig {
+        let config = TlsConfig {
             cert,
             client_cert: client_cert.transpose()?.flatten(),
             trusted_ca_file: values.get(self.trusted_ca).path(),
@@ -135,20 +135,22 @@ impl PortFlags {
 
         if is_self_signed && self.port == PEER.port {
             // No CA has signed the other members' self-signed certificates, so verifying them would
-            // reject every peer. etcd ignores these settings too.
-            let ignored = self.protections(values)?;
-            if !ignored.is_empty() {
+            // reject every peer. Charts set `cert_auth` whatever kind of certificate they use.
+            let protections = self.protections(values)?;
+            if let Some(&flag) = protections.iter().find(|flag| **flag != self.cert_auth) {
+                return Err(values.get(flag).invalid(format!(
+                    "with {}, anyone could connect to the peer port in spite of it. To protect \
+                     the port, set {a_cert}. To leave it open, remove {flag}",
+                    self.auto_tls
+                )));
+            }
+            if !protections.is_empty() {
                 warnings.push(format!(
-                    "with {}, anyone can connect to the peer port, and these flags have no \
-                     effect: {}. To protect the port, set {a_cert}",
-                    self.auto_tls,
-                    join(&ignored)
+                    "with {}, anyone can connect to the peer port, and {} has no effect. To \
+                     protect the port, set {a_cert}",
+                    self.auto_tls, self.cert_auth
                 ));
             }
-            config.trusted_ca_file = None;
-            config.crl_file = None;
-            config.allowed_common_names.clear();
-            config.allowed_hostnames.clear();
         } else if config.trusted_ca_file.is_none() {
             // Without a trusted CA, these flags would protect nothing while seeming to.
             if let Some(&flag) = self.protections(values)?.last() {
@@ -344,6 +346,8 @@ mod tests {
                 "auto-tls=true client-cert-auth=true listen-client-urls=https://a:1",
                 "it needs --trusted-ca-file",
             ),
+            ("peer-auto-tls=true peer-trusted-ca-file=a", "To leave it open, remove"),
+            ("peer-auto-tls=true peer-cert-allowed-cn=a", "To leave it open, remove"),
             (
                 "auto-tls=true client-crl-file=a listen-client-urls=https://a:1",
                 "it needs --trusted-ca-file",

@@ -199,6 +199,27 @@ fn no_member_is_ready_before_root_exists_whenever_all_lose_power() {
     }
 }
 
+#[test]
+fn with_authentication_only_a_node_with_the_root_password_joins() {
+    let with_password = |settings| Settings { has_root_password: true, ..settings };
+    let mut machines: Vec<_> = joining(3, 4).into_iter().map(with_password).collect();
+    machines[3].has_root_password = false;
+
+    catches("admits-strangers", "a stranger has joined", machines, async |scene| {
+        scene.start(&[1, 2, 3, 4]);
+        sleep(A_WHILE).await;
+        if scene.machine(4).ready_node().is_some() {
+            let stranger = scene.machine(4).id;
+            scene.world.fail(stranger, property::PERMISSIONS, "a stranger has joined".to_owned());
+        }
+
+        scene.crash(&[4]);
+        scene.settings(4).has_root_password = true;
+        scene.start(&[4]);
+        scene.wait_for_voters(4).await;
+    });
+}
+
 /// Checks that a script passes, and that it fails with the `expected` text once `bug` is planted.
 #[cfg_attr(not(feature = "planted-bugs"), expect(unused_variables, reason = "no bug to plant"))]
 pub(super) fn catches(

@@ -4,7 +4,7 @@ const SIZE_UNITS: [&str; 7] = ["B", "kB", "MB", "GB", "TB", "PB", "EB"];
 
 /// Formats a size such as `20 kB` or `2.1 GB`. The units are powers of 1000, and a number below ten
 /// gets one decimal place.
-pub(crate) fn format_size(bytes: u64) -> String {
+pub fn format_size(bytes: u64) -> String {
     if bytes < 10 {
         return format!("{bytes} B");
     }
