@@ -12,9 +12,11 @@
 //! `rows` lists the faults. For each row and server, this program starts a copy of itself in new
 //! namespaces, so that the kernel removes everything when the copy ends. The copy performs a `run`,
 //! and prints its `outcome`. Only one cluster runs at a time. `verdict` checks Balsa's outcome
-//! against the `bounds` and compares it with etcd's, and `report` writes the page.
+//! against the `bounds` and compares it with etcd's, and `report` writes the page. `checks`
+//! compares the health checks with what the clients saw.
 
 mod bounds;
+mod checks;
 mod dns;
 mod host;
 mod machine;
@@ -34,6 +36,7 @@ use std::{env, fs};
 
 use clap::Parser;
 
+use checks::Comparison;
 use outcome::Outcome;
 use report::Record;
 use rows::Row;
@@ -53,7 +56,7 @@ struct Cli {
     /// The rows to run, such as mtu-leader or seed-7; all fixed rows by default
     #[arg(value_parser = Row::by_name)]
     rows: Vec<Row>,
-    /// The path of the balsa binary
+    /// The path of the balsa binary, with kvctl beside it
     #[arg(long, value_name = "PATH")]
     balsa: PathBuf,
     /// The directory with etcd and kubebench
@@ -118,6 +121,8 @@ impl Cli {
             outcome.inspect(|outcome| println!("  {name:5}  {}", report::describe(outcome)))
         };
         let balsa = run("balsa", &self.balsa)?;
+        let Comparison { had_to_fail, had_to_pass, .. } = balsa.checks;
+        println!("  checks {had_to_fail} had to fail, {had_to_pass} had to pass");
         let etcd =
             (!self.without_etcd).then(|| run("etcd", &self.tools.join("etcd"))).transpose()?;
 
@@ -161,7 +166,9 @@ impl Cli {
     #[tokio::main(worker_threads = 1)]
     async fn run_here(&self, server: &Path) -> Result<ExitCode> {
         let row = self.rows.first().ok_or("no row is named")?;
-        let outcome = run::run(row, server, &self.tools.join("kubebench"), &self.logs).await?;
+        let kvctl = self.balsa.with_file_name("kvctl");
+        let outcome =
+            run::run(row, server, &kvctl, &self.tools.join("kubebench"), &self.logs).await?;
         println!("{}", serde_json::to_string(&outcome)?);
         Ok(ExitCode::SUCCESS)
     }

@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+use crate::checks::Comparison;
 use crate::rows::Row;
 
 /// For how long a cluster may react to a fault, or to the kill of a member.
@@ -15,21 +16,21 @@ const RECOVERED_MS: i64 = 1000;
 /// What `kubebench` prints.
 #[derive(Debug, Deserialize)]
 pub(crate) struct LoadReport {
-    calls: Vec<Call>,
+    pub calls: Vec<Call>,
     #[serde(default)]
     lease_ended: bool,
     problems: Vec<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]
-struct Call {
-    kind: String,
+pub(crate) struct Call {
+    pub kind: String,
     /// The member to which the client is pinned; `None` if the client knows all endpoints.
-    member: Option<usize>,
+    pub member: Option<usize>,
     /// Since 1970.
-    due_ms: i64,
-    took_ms: i64,
-    failed: bool,
+    pub due_ms: i64,
+    pub took_ms: i64,
+    pub failed: bool,
 }
 
 /// The figures of some of the clients.
@@ -71,6 +72,8 @@ pub(crate) struct Outcome {
     pub degraded: BTreeSet<usize>,
     /// Lost data, a lease that did not end, or a member that exited.
     pub problems: Vec<String>,
+    #[serde(default)]
+    pub checks: Comparison,
     /// How busy the machine's cores were during the faults.
     pub busy_percent: u64,
 }

@@ -284,16 +284,36 @@ impl Row {
     /// The members that no fault hits, and that are never stopped. If the faults hit all members,
     /// or belong to an operation, these are all members that are never stopped.
     pub(crate) fn healthy(&self) -> BTreeSet<usize> {
-        let is_stopped = |member: usize| match self.operation {
+        let running: BTreeSet<usize> =
+            (0..self.members).filter(|member| !self.stops(*member)).collect();
+        let unharmed = &running - &self.faulty();
+        if unharmed.is_empty() || self.operation.is_some() { running } else { unharmed }
+    }
+
+    /// Whether the row's operation or kill stops a member.
+    fn stops(&self, member: usize) -> bool {
+        match self.operation {
             Some(Operation::Move | Operation::ReplacedCa) => true,
             Some(Operation::StaleDns) => member != LEADER,
             Some(Operation::SlowDns | Operation::RenewalDuringSnapshot) => member == FOLLOWER,
             _ => self.kill.is_some_and(|kill| kill.member == member),
-        };
-        let running: BTreeSet<usize> =
-            (0..self.members).filter(|member| !is_stopped(*member)).collect();
-        let unharmed = &running - &self.faulty();
-        if unharmed.is_empty() || self.operation.is_some() { running } else { unharmed }
+        }
+    }
+
+    /// The members whose disks fail writes. They may exit.
+    pub(crate) fn with_write_errors(&self) -> Vec<usize> {
+        let is_error =
+            |(fault, _): &&(Fault, Target)| *fault == Fault::Disk(DiskFault::WriteErrors);
+        self.faults
+            .iter()
+            .filter(is_error)
+            .flat_map(|(_, target)| target.members(self.members))
+            .collect()
+    }
+
+    /// Whether a member's process must run from the beginning of the row to its end.
+    pub(crate) fn keeps_running(&self, member: usize) -> bool {
+        !self.stops(member) && !self.with_write_errors().contains(&member)
     }
 
     /// How long after the start of the faults a member is killed, if one is.

@@ -21,8 +21,8 @@ use crate::machine::CpuTime;
 use crate::operator::Operator;
 use crate::outcome::{LoadReport, Outcome};
 use crate::router::Router;
-use crate::rows::{DiskFault, Fault, LEADER, Row};
-use crate::{Result, shell};
+use crate::rows::{Fault, LEADER, Row};
+use crate::{Result, checks, shell};
 
 const WARM_UP: Duration = Duration::from_secs(3);
 /// For how long the load goes on after the faults.
@@ -37,17 +37,20 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(180);
 pub(crate) async fn run(
     row: &Row,
     server: &Path,
+    kvctl: &Path,
     kubebench: &Path,
     logs: &Path,
 ) -> Result<Outcome> {
     shell(&format!("mount -t tmpfs tmpfs '{}'", env::temp_dir().display()))?;
     let mut cluster = Cluster::start(row, server, logs).await?;
     let mut load = start_load(row, kubebench, logs)?;
+    let last_sample = Instant::now() + WARM_UP + row.duration + RECOVERY - Duration::from_secs(1);
+    let samples = tokio::spawn(checks::sample(kvctl.to_owned(), row.members, last_sample));
     sleep(WARM_UP).await;
 
     let members = row.members;
     let first_term = leading_term(members).await.ok_or("there is no leader before the faults")?;
-    let start_ms = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis() as i64;
+    let start_ms = now_ms();
     let start = Instant::now();
     let cpu_at_start = CpuTime::now()?;
     cluster.set_faults(true)?;
@@ -65,13 +68,16 @@ pub(crate) async fn run(
         operator.repair(&cluster.hosts).await;
     }
 
+    let faults = start_ms..now_ms();
+
     sleep(RECOVERY).await;
     let status = load.wait(VERIFY_TIMEOUT)?;
     let output = fs::read_to_string(&load.spec().log)?;
     let report: LoadReport = serde_json::from_str(output.lines().last().unwrap_or_default())
         .map_err(|_| format!("the clients have failed ({status}): {output}"))?;
 
-    let mut outcome = Outcome::new(row, start_ms, report);
+    let checks = checks::compare(row, faults, &samples.await?, &report.calls);
+    let mut outcome = Outcome { checks, ..Outcome::new(row, start_ms, report) };
     (outcome.unready, outcome.degraded) = probes.await?;
     outcome.has_new_leader = late_term.await? > Some(first_term);
     outcome.busy_percent = busy_percent;
@@ -81,6 +87,11 @@ pub(crate) async fn run(
         None => outcome.problems.push("there is no leader in the end".to_owned()),
     }
     Ok(outcome)
+}
+
+/// The milliseconds since 1970, in which the clients report their calls.
+pub(crate) fn now_ms() -> i64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as i64
 }
 
 struct Cluster<'a> {
@@ -166,7 +177,7 @@ impl<'a> Cluster<'a> {
         }
         sleep_until(end).await;
 
-        let excused = self.with_write_errors();
+        let excused = self.row.with_write_errors();
         let others =
             self.hosts.iter_mut().enumerate().filter(|(member, _)| !excused.contains(member));
         Ok(others.filter_map(|(_, host)| Some(host.process.check().err()?.to_string())).collect())
@@ -190,19 +201,10 @@ impl<'a> Cluster<'a> {
             }
         }
 
-        for member in self.with_write_errors() {
+        for member in self.row.with_write_errors() {
             self.hosts[member].reboot()?;
         }
         self.hosts.iter_mut().try_for_each(Host::start)
-    }
-
-    fn with_write_errors(&self) -> Vec<usize> {
-        let errors = self
-            .row
-            .faults
-            .iter()
-            .filter(|(fault, _)| *fault == Fault::Disk(DiskFault::WriteErrors));
-        errors.flat_map(|(_, target)| target.members(self.row.members)).collect()
     }
 }
 

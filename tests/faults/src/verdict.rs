@@ -51,7 +51,7 @@ pub(crate) fn without_wait_for_tcp(row: &Row, etcd: &Outcome, balsa: &Outcome) -
 ///
 /// A random row has no bound. In its place, Balsa must not be clearly behind etcd, if etcd has run.
 pub(crate) fn failures(row: &Row, balsa: &Outcome, etcd: Option<&Outcome>) -> Vec<String> {
-    let mut failures = balsa.problems.clone();
+    let mut failures = [&balsa.problems[..], &balsa.checks.wrong].concat();
     if let Some(bound) = row.bound() {
         let mut check = |what: &str, value: i64, limit: i64| {
             if value > limit {
