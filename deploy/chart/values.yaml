@@ -43,9 +43,8 @@ scaleDownHook:
   podLabels: {}
   podAnnotations: {}
 
-# If the store has no user root, the members create that user with this password, and enable
-# authentication. Backups, the recorder, the scale-down hook and `kubectl exec POD -- kvctl` log in
-# with this password.
+# The password of the user root. A cluster that is installed with it has authentication enabled. New
+# members, backups, the recorder, the scale-down hook and `kubectl exec POD -- kvctl` use it.
 rootPassword:
   # The name of an existing Secret. The name may be a template such as "{{ .Release.Name }}-root".
   # So may the names of the Secrets under tls, backup and recorder.
@@ -111,7 +110,8 @@ backup:
   # nightly backups. The claim needs the access mode ReadWriteMany if `restore` or the recorder also
   # uses it.
   claim: ""
-  # Each schedule overwrites its own file, such as monday.db. Set a schedule to null to disable it.
+  # Each schedule overwrites its own file, such as monday.db, unless the cluster has lost the data in
+  # that file. Set a schedule to null to disable it.
   schedules:
     monday: 0 3 * * 1
     tuesday: 0 3 * * 2
@@ -160,7 +160,9 @@ restoreFromUpload: false
 # A NetworkPolicy that restricts who may connect. It opens the peer port only to members and read
 # replicas. Your cluster needs a network plugin that enforces policies.
 networkPolicy:
-  enabled: false
+  # With rootPassword and without TLS, you must set this to true or false, because a password does
+  # not close the peer port. Otherwise null means false.
+  enabled: null
   # Who may connect to the client port besides the chart's own pods, in the format of a policy's
   # `from`. The default allows all pods in this namespace. Clients that connect through a load
   # balancer need an ipBlock.

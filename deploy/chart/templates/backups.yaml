@@ -24,7 +24,7 @@ pod:
     - {name: backups, persistentVolumeClaim: {claimName: {{ quote $root.Values.backup.claim }}}}
 container:
   name: backup
-  command: [kvctl, snapshot, save, /backups/{{ last . }}.db]
+  command: [kvctl, snapshot, save, --keep-other-history, /backups/{{ last . }}.db]
   env:
     - name: KVCTL_ENDPOINTS
       value: {{ include "balsa.scheme" $root }}://{{ include "balsa.host" (list $root "") }}:2379

@@ -1,3 +1,7 @@
+{{- /* No policy is installed unasked. Policies add up, so this one could open what another has closed. */}}
+{{- if and .Values.rootPassword.secret (not .Values.tls.secret) (not (kindIs "bool" .Values.networkPolicy.enabled)) }}
+{{- fail "without tls.secret, any pod can bypass the root password through the peer port: set networkPolicy.enabled to true, or to false if something else protects that port" }}
+{{- end }}
 {{- if .Values.networkPolicy.enabled }}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
