@@ -60,7 +60,14 @@ async fn handle(backend: &Backend, request: PeerRequest) -> Result<PeerResponse,
             backend.cluster().move_leader(to).await.map_err(unavailable)?;
             PeerResponse::Transferred
         }
-        PeerRequest::Status => PeerResponse::Status(server()?.status(backend)),
+        PeerRequest::Status => {
+            // This thread also carries the heartbeats, and the status may wait for a slow disk.
+            server()?;
+            let node = backend.clone();
+            let status = move || Some(node.inner.peer_handler.get()?.status(&node));
+            let status = backend.inner.runtime.spawn_blocking(status).await.ok().flatten();
+            PeerResponse::Status(status.ok_or_else(|| unavailable("it has stopped"))?)
+        }
         PeerRequest::Timeline(report) => {
             PeerResponse::Timeline(server()?.receive_timeline(report)?)
         }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use balsa_http_server::offload;
 use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Cause, Consistency, Error, NodeStatus};
 use balsa_kv_statemachine::auth::RequiredPermission;
@@ -85,7 +86,9 @@ impl Maintenance for MaintenanceHandler {
     ) -> Result<Response<wire::StatusResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Serve)?;
         context.backend.authorize(&[], "").await.map_err(status::from_error)?;
-        let status = context.backend.maintenance().status();
+        let backend = context.backend.clone();
+        let status = offload::run(&context.call, move || backend.maintenance().status()).await;
+        let status = status.map_err(|_| status::stopped())?;
         let header = context.header(status.revision);
         Ok(Response::new(status_response(&status, header)))
     }

@@ -767,6 +767,8 @@ impl Backend {
 
 impl Maintenance<'_> {
     /// The status of the node.
+    ///
+    /// This may block while a slow disk holds up the state store.
     pub fn status(self) -> NodeStatus {
         // Check readiness before taking the view, so that a node never reports itself as ready with
         // a view from before it was ready.
