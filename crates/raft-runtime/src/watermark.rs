@@ -150,7 +150,10 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             let is_in_place = self.runtime.spawn_blocking(move || directory.is_in_place()).await;
             // A flush that finds no space would stop the node.
             let has_room = self.observer.space.published.borrow().has_room_for_flush();
-            if has_room && matches!(is_in_place, Ok(Ok(true))) {
+            // RocksDB blocks all use of the state while a flush syncs its directory. On a slow disk,
+            // that would hold up the heartbeats, and cause an election.
+            let is_slow = self.diagnosis().sync_delay > Some(self.election_timeout / 4);
+            if has_room && !is_slow && matches!(is_in_place, Ok(Ok(true))) {
                 self.workers.begin_flush();
             }
             self.write_watermark(Moment::Running).await;
