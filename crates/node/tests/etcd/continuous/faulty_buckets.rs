@@ -190,7 +190,7 @@ impl Bucket {
         let mut objects = self.objects.lock().expect("no thread has panicked");
         if let Some((_, query)) = target.split_once('?') {
             let query: HashMap<_, _> =
-                query.split('&').filter_map(|it| it.split_once('=')).collect();
+                query.split('&').filter_map(|pair| pair.split_once('=')).collect();
             let after = query.get("start-after").copied().unwrap_or_default();
             let keys =
                 objects.keys().filter(|key| key.starts_with(query["prefix"]) && ***key > *after);
