@@ -27,6 +27,7 @@
 //! - A field that only the reader has must pass the reader's own default test.
 
 use std::any::type_name;
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -171,7 +172,14 @@ impl Fields {
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("fields are encodable")
+        let mut out = Vec::new();
+        self.append_to(&mut out);
+        out
+    }
+
+    /// Appends the encoding to `out`.
+    pub(super) fn append_to(&self, out: &mut Vec<u8>) {
+        postcard::to_io(self, out).expect("fields are encodable");
     }
 
     pub(super) fn into_paths(self) -> BTreeSet<String> {
@@ -323,7 +331,9 @@ pub(crate) struct Tree(Vec<Node>);
 #[derive(Default)]
 struct Node {
     path: String,
-    children: BTreeMap<String, usize>,
+    /// The name and the index of each child. Every write builds a tree, and most names are static,
+    /// so they are not copied.
+    children: Vec<(Cow<'static, str>, usize)>,
     /// How many structs have this field; 0 if the node is a variant, or the keys or values of a
     /// map.
     places: u64,
@@ -333,7 +343,9 @@ struct Node {
 
 impl Tree {
     fn new() -> Tree {
-        Tree(vec![Node { places: 1, ..Node::default() }])
+        let mut nodes = Vec::with_capacity(8);
+        nodes.push(Node { places: 1, ..Node::default() });
+        Tree(nodes)
     }
 
     fn hash(&self, path: &str) -> Option<Hash> {
@@ -341,27 +353,30 @@ impl Tree {
     }
 
     fn child(&self, parent: Option<usize>, name: &str) -> Option<usize> {
-        self.0[parent?].children.get(name).copied()
+        self.0[parent?].children.iter().find(|(known, _)| known == name).map(|(_, child)| *child)
     }
 
-    fn add_child(&mut self, parent: usize, name: &str) -> usize {
-        if let Some(child) = self.child(Some(parent), name) {
+    fn add_child(&mut self, parent: usize, name: Cow<'static, str>) -> usize {
+        if let Some(child) = self.child(Some(parent), &name) {
             return child;
         }
 
         // A recursive type would produce paths of unbounded length. So if the last two segments
         // already occur earlier in the path, reuse the node of that earlier occurrence.
         let above = &self.0[parent].path;
-        let mut path = format!("{above}.{name}.");
+        let mut path = [above, ".", &name, "."].concat();
         let last_two = &path[above.rfind('.').unwrap_or(0)..];
-        let first_end = path.find(last_two).map_or(path.len(), |start| start + last_two.len());
+        // This is `str::find`, without the setup that takes longer than searching so short a text.
+        let mut windows = path.as_bytes().windows(last_two.len());
+        let first = windows.position(|window| window == last_two.as_bytes());
+        let first_end = first.map_or(path.len(), |start| start + last_two.len());
         path.truncate(first_end - 1);
 
         let child = self.0.iter().position(|node| node.path == path).unwrap_or(self.0.len());
         if child == self.0.len() {
             self.0.push(Node { path, ..Node::default() });
         }
-        self.0[parent].children.insert(name.to_owned(), child);
+        self.0[parent].children.push((name, child));
         child
     }
 
@@ -425,12 +440,13 @@ struct Cursor<'a> {
 }
 
 impl Cursor<'_> {
-    fn enter(self, name: &str) -> Self {
-        Cursor { node: self.tree.borrow_mut().add_child(self.node, name), ..self }
+    fn enter(self, name: impl Into<Cow<'static, str>>) -> Self {
+        Cursor { node: self.tree.borrow_mut().add_child(self.node, name.into()), ..self }
     }
 }
 
 impl Probe for Cursor<'_> {
+    #[inline]
     fn within(self, Place { variant, part, .. }: Place) -> Self {
         let parent = variant.map_or(self, |name| self.enter(name));
         match part {
@@ -453,7 +469,7 @@ impl Probe for Cursor<'_> {
     /// because two variants may have a field of the same name that is new in only one of them.
     fn after_field<T: Serialize + ?Sized>(self, value: &T) -> Self {
         let is_tag = type_name::<T>() == "str" || type_name::<T>().ends_with("TaggedEnumVariant");
-        is_tag.then(|| scalar_text(value)).flatten().map_or(self, |tag| self.enter(&tag))
+        is_tag.then(|| scalar_text(value)).flatten().map_or(self, |tag| self.enter(tag))
     }
 
     fn take(self, hash: Hash) -> bool {

@@ -11,15 +11,13 @@
 //! The version of the type is the writer's [`VERSION`](StateMachine::VERSION), unless a migration
 //! has downgraded the command. It tells the reader whether to use a migration.
 
-use std::convert::identity;
-
 use std::sync::Once;
 
 use bytes::{Buf, BufMut};
 use serde::{Deserialize, Serialize};
 
 use super::difference::check_round_trip;
-use super::fields::{Fields, check_decoded};
+use super::fields::{Fields, Value, check_decoded};
 use super::fingerprint::Fingerprint;
 use super::migration::{Decoded, Migrations};
 use super::{BoxError, Codec, StateMachine, fingerprint};
@@ -148,10 +146,10 @@ impl<S: StateMachine> Program<S> {
         };
 
         let decoded = self.decode_one(&bytes[start..], type_version)?;
-        let mut fields = Vec::new();
+        let mut fields = None;
         if has_field_names(&S::codec()) {
             let has_older_readers = needed.max(data_version) < type_version;
-            fields = Fields::of(decoded.value(), |_| has_older_readers)?.encode();
+            fields = Some(Fields::of(decoded.value(), |_| has_older_readers)?);
         }
         let found = decoded.value().fingerprint()?;
         let stored = check_round_trip((command, fingerprint), (&decoded.upgrade(), found))?;
@@ -161,8 +159,14 @@ impl<S: StateMachine> Program<S> {
         prefix.put_u32_le(type_version);
         prefix.put_u32_le(length);
         bytes.put_u64_le(stored.to_bits());
-        bytes.put_u32_le(u32::try_from(fields.len())?);
-        bytes.extend(fields);
+
+        bytes.put_u32_le(0);
+        if let Some(fields) = fields {
+            let start = bytes.len();
+            fields.append_to(bytes);
+            let length = u32::try_from(bytes.len() - start)?;
+            (&mut bytes[start - 4..start]).put_u32_le(length);
+        }
         out.version = out.version.max(needed);
         Ok(())
     }
@@ -191,10 +195,10 @@ impl<S: StateMachine> Program<S> {
         &self,
         bytes: &[u8],
         type_version: u32,
-    ) -> Result<Box<dyn Decoded<S::Command>>, BoxError> {
+    ) -> Result<DecodedCommand<S::Command>, BoxError> {
         self.migrations.check_is_kept(type_version)?;
         if let Some((_, old)) = self.migrations.commands_of(type_version) {
-            return old.decode(bytes);
+            return old.decode(bytes).map(DecodedCommand::Old);
         }
 
         // The fingerprint cannot tell untagged variants apart, because they have no names. So also
@@ -206,7 +210,29 @@ impl<S: StateMachine> Program<S> {
                 format!("it decodes to a command whose `command_version` is {version}").into()
             );
         }
-        Ok(Box::new((command, identity)))
+        Ok(DecodedCommand::Current(command))
+    }
+}
+
+/// A command in the type in which it was written. Only an old type needs an allocation.
+enum DecodedCommand<C> {
+    Current(C),
+    Old(Box<dyn Decoded<C>>),
+}
+
+impl<C: Value> DecodedCommand<C> {
+    fn value(&self) -> &dyn Value {
+        match self {
+            DecodedCommand::Current(command) => command,
+            DecodedCommand::Old(old) => old.value(),
+        }
+    }
+
+    fn upgrade(self) -> C {
+        match self {
+            DecodedCommand::Current(command) => command,
+            DecodedCommand::Old(old) => old.upgrade(),
+        }
     }
 }
 

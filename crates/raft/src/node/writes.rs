@@ -89,6 +89,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         commands: impl IntoIterator<Item = S::Command>,
     ) -> Result<Write, ReplicationError> {
         // A node that has just started may know neither the members nor the version of the data.
+        // The rare waits are boxed, so that the future of every write stays small.
         let inner = &self.inner;
         let is_upgrading = inner.state.data_version() != S::VERSION;
         if is_upgrading && self.check_ready().is_err() {
@@ -97,7 +98,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
 
         let write = self.encode(commands)?;
         if is_upgrading {
-            inner.check_version(write.commands.version).await?;
+            Box::pin(inner.check_version(write.commands.version)).await?;
         }
         Ok(write)
     }
@@ -109,7 +110,7 @@ impl<S: StateMachine> ReplicatedNode<S> {
         commands: impl IntoIterator<Item = S::Command>,
     ) -> Result<Write, ReplicationError> {
         let data_version = self.inner.state.data_version();
-        let empty = Commands { bytes: Vec::with_capacity(64), version: 0 };
+        let empty = Commands { bytes: Vec::with_capacity(128), version: 0 };
         let mut write = Write { commands: empty, count: 0, admission: Admission::Always };
         for command in commands {
             let encoded = self.program.encode(&command, data_version, &mut write.commands);
@@ -321,9 +322,8 @@ impl<R: Send + 'static> Groups<R> {
         let current = Handle::try_current().ok();
         let current =
             current.filter(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
-        let current = current.map(Executor::from);
-        let executor = current.as_ref().unwrap_or(&self.node.running.handle.runtime);
-        let runtime = executor.tokio().id();
+        let own = &self.node.running.handle.runtime;
+        let runtime = current.as_ref().unwrap_or(own.tokio()).id();
         let (caller, reply) = oneshot::channel();
         let mut waiting = lock(&self.waiting);
         let is_alike =
@@ -348,6 +348,8 @@ impl<R: Send + 'static> Groups<R> {
             callers: vec![caller],
         });
         drop(waiting);
+        let current = current.map(Executor::from);
+        let executor = current.as_ref().unwrap_or(own);
         executor.spawn(GroupTask { groups: Some(Arc::clone(self)), runtime }.run(turn));
         Some(reply)
     }
