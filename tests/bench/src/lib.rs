@@ -7,5 +7,6 @@
 //! load and single operations such as lists: a Go program that also runs on its own against any
 //! endpoint. The `bare-server` binary answers with constants, and shows what gRPC alone costs.
 
+#[cfg(feature = "compare")]
 pub mod compare;
 pub mod engine;

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use balsa_bench::compare::{self, Comparison, Selection};
-use balsa_bench::engine::{self, Encoding, Mode};
+use balsa_bench::engine::{BoxError, Mode, balsa};
 use clap::{Args, Parser, Subcommand};
 use tokio::runtime::{Builder, Runtime};
 
@@ -85,18 +85,11 @@ struct EngineArgs {
     /// How the nodes store and exchange entries
     #[arg(long, value_enum, value_delimiter = ',', default_value = "memory,durable")]
     modes: Vec<Mode>,
-    /// The encoding of the commands
-    #[arg(long, value_enum, default_value = "messagepack")]
-    encoding: Encoding,
     /// The numbers of concurrent clients, each with one write in flight
     #[arg(long, value_delimiter = ',', default_value = "1,64,256,4096")]
     clients: Vec<u32>,
-    /// The number of idle `wait_for` callers on the leader
-    #[arg(long, default_value_t = 0)]
-    waiters: u32,
-    /// Give the followers an older version of the program, as during an upgrade
-    #[arg(long)]
-    mixed: bool,
+    #[command(flatten)]
+    options: balsa::Options,
     /// The duration of each measurement in seconds
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "3")]
     duration: Duration,
@@ -126,19 +119,12 @@ impl Cli {
 
 impl EngineArgs {
     /// Returns a Markdown table. The clients run on all cores, as in a program with `tokio::main`.
-    fn run(&self) -> Result<String, Box<dyn std::error::Error>> {
+    fn run(&self) -> Result<String, BoxError> {
         let runtime = Runtime::new()?;
         let mut table = "| mode | clients | writes/s |\n|---|---|---|".to_owned();
         for &mode in &self.modes {
             for &clients in &self.clients {
-                let run = engine::run(
-                    mode,
-                    self.encoding,
-                    clients,
-                    self.waiters,
-                    self.mixed,
-                    self.duration,
-                );
+                let run = balsa::run(mode, self.options, clients, self.duration);
                 let rate = runtime.block_on(run)?;
                 table += &format!("\n| {mode:?} | {clients} | {rate:.0} |").to_lowercase();
             }

@@ -1,11 +1,8 @@
-//! Measures the Raft engine without the key-value store: three nodes in this process replicate
-//! commands of 16 bytes. Each client is a task on the leader with one write in flight.
+//! Balsa's engine, as a [`Cluster`].
 
-use std::error::Error;
 use std::marker::PhantomData;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use balsa_raft::raft_core::SnapshotMeta;
 use balsa_raft::raft_storage::memory::{MemoryLog, MemoryLogDisk};
@@ -16,23 +13,36 @@ use balsa_testkit::ports;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 
-/// How the nodes store and exchange their entries.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum Mode {
-    /// The log in memory, and function calls as the network
-    Memory,
-    /// The log on disk with fsync, and gRPC over loopback
-    Durable,
+use super::{BoxError, Cluster, Command, Mode, measure};
+
+/// Variations of Balsa's cluster. The default is what a program gets without any settings.
+#[derive(Clone, Copy, Debug, Default, clap::Args)]
+pub struct Options {
+    /// The encoding of the commands
+    #[arg(long, value_enum, default_value = "messagepack")]
+    pub encoding: Encoding,
+    /// The number of idle `wait_for` callers on the leader
+    #[arg(long, default_value_t = 0)]
+    pub waiters: u32,
+    /// Give the followers an older version of the program, as during an upgrade
+    #[arg(long)]
+    pub mixed: bool,
 }
 
 /// The encoding of the commands.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Encoding {
     /// MessagePack, the default of a state machine
+    #[default]
     Messagepack,
     /// Postcard
     Postcard,
 }
+
+trait CountCodec: Codec + Clone + Default + Send + Sync + 'static {}
+
+impl CountCodec for MessagePack {}
+impl CountCodec for Postcard {}
 
 /// The number of applied commands, which are encoded with `C`.
 #[derive(Clone, Default, Serialize, Deserialize)]
@@ -45,15 +55,13 @@ impl<C, const VERSION: u32> PartialEq for Count<C, VERSION> {
     }
 }
 
-impl<C: Codec + Clone + Default + Send + Sync + 'static, const VERSION: u32> Replicated
-    for Count<C, VERSION>
-{
-    type Command = [u8; 16];
+impl<C: CountCodec, const VERSION: u32> Replicated for Count<C, VERSION> {
+    type Command = Command;
     type Reply = u64;
 
     const VERSION: u32 = VERSION;
 
-    fn apply(&mut self, _command: [u8; 16]) -> u64 {
+    fn apply(&mut self, _command: Command) -> u64 {
         self.0 += 1;
         self.0
     }
@@ -82,22 +90,20 @@ impl LogFactory for MemoryLogFactory {
     }
 }
 
-/// Starts a cluster, lets `clients` write for `duration`, and returns the writes per second. Each of
-/// `waiters` tasks on the leader waits for a state that never comes. The data directories are in
-/// the system's temporary directory. If `is_mixed`, the leader has a later version than the others.
+/// Starts a cluster, and [measures](measure) it. The data directories are in the system's temporary
+/// directory.
 ///
 /// # Errors
 ///
-/// If a node or a write fails, or a replica has not applied exactly the acknowledged writes.
+/// If a node cannot start, or the measurement fails.
 pub async fn run(
     mode: Mode,
-    encoding: Encoding,
+    options: Options,
     clients: u32,
-    waiters: u32,
-    is_mixed: bool,
     duration: Duration,
-) -> Result<f64, Box<dyn Error>> {
-    match (encoding, is_mixed) {
+) -> Result<f64, BoxError> {
+    let Options { encoding, waiters, mixed } = options;
+    match (encoding, mixed) {
         (Encoding::Messagepack, false) => {
             run_with::<MessagePack, 1>(mode, clients, waiters, duration).await
         }
@@ -113,12 +119,12 @@ pub async fn run(
     }
 }
 
-async fn run_with<C: Codec + Clone + Default + Send + Sync + 'static, const LEADER_VERSION: u32>(
+async fn run_with<C: CountCodec, const LEADER_VERSION: u32>(
     mode: Mode,
     clients: u32,
     waiters: u32,
     duration: Duration,
-) -> Result<f64, Box<dyn Error>> {
+) -> Result<f64, BoxError> {
     let hosts = Hosts {
         mode,
         directory: tempfile::tempdir()?,
@@ -141,42 +147,35 @@ async fn run_with<C: Codec + Clone + Default + Send + Sync + 'static, const LEAD
         );
     }
 
-    let is_over = Arc::new(AtomicBool::new(false));
-    let start = Instant::now();
-    let mut tasks = JoinSet::new();
-    for _ in 0..clients {
-        let leader = leader.clone();
-        let is_over = Arc::clone(&is_over);
-        tasks.spawn(async move {
-            let mut writes = 0_u64;
-            while !is_over.load(Ordering::Relaxed) {
-                leader.write([7; 16]).await?;
-                writes += 1;
-            }
-            Ok::<_, balsa_raft::ReplicationError>(writes)
-        });
+    measure(Nodes { leader, followers }, clients, duration).await
+}
+
+struct Nodes<C: CountCodec, const LEADER_VERSION: u32> {
+    leader: ReplicatedNode<Count<C, LEADER_VERSION>>,
+    followers: [ReplicatedNode<Count<C, 1>>; 2],
+}
+
+impl<C: CountCodec, const LEADER_VERSION: u32> Cluster for Nodes<C, LEADER_VERSION> {
+    async fn write(&self, command: Command) -> Result<(), BoxError> {
+        self.leader.write(command).await?;
+        Ok(())
     }
 
-    tokio::time::sleep(duration).await;
-    is_over.store(true, Ordering::Relaxed);
-    let writes = tasks.join_all().await.into_iter().sum::<Result<u64, _>>()?;
-    let rate = writes as f64 / start.elapsed().as_secs_f64();
-
-    let mut counts = vec![leader.read(|count| count.0).await?];
-    for node in &followers {
-        counts.push(node.read(|count| count.0).await?);
-    }
-    for applied in counts {
-        if applied != writes {
-            return Err(format!("{writes} writes were acknowledged, but {applied} applied").into());
+    async fn counts(&self) -> Result<Vec<u64>, BoxError> {
+        let mut counts = vec![self.leader.read(|count| count.0).await?];
+        for node in &self.followers {
+            counts.push(node.read(|count| count.0).await?);
         }
+        Ok(counts)
     }
 
-    leader.stop().await?;
-    for node in followers {
-        node.stop().await?;
+    async fn stop(&self) -> Result<(), BoxError> {
+        self.leader.stop().await?;
+        for node in &self.followers {
+            node.stop().await?;
+        }
+        Ok(())
     }
-    Ok(rate)
 }
 
 /// Where the nodes run.
@@ -198,11 +197,16 @@ impl Hosts {
             .initial_members(self.members.clone())
             .cluster(|cluster| cluster.max_format_version = 1);
         let node = match self.mode {
-            Mode::Durable => node.data_dir(self.directory.path().join(name)),
             Mode::Memory => node
                 .in_memory()
-                .storage(|storage| storage.log_store = Some(Arc::new(MemoryLogFactory::default())))
-                .network(|config| config.transport = Some(self.network.transport(address))),
+                .storage(|storage| storage.log_store = Some(Arc::new(MemoryLogFactory::default()))),
+            Mode::Disk | Mode::Durable => node.data_dir(self.directory.path().join(name)),
+        };
+        let node = match self.mode {
+            Mode::Memory | Mode::Disk => {
+                node.network(|config| config.transport = Some(self.network.transport(address)))
+            }
+            Mode::Durable => node,
         };
         node.start().await
     }
