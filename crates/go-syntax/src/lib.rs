@@ -25,7 +25,7 @@ use std::{error, fmt};
 
 pub use duration::{format_duration, parse_duration, parse_signed_duration};
 pub use number::{parse_bool, parse_flag_int, parse_flag_uint, parse_int, parse_uint};
-pub use string::{quote, unquote};
+pub use string::{escape_hex, quote, unquote};
 
 /// The error for a text that cannot be parsed. Its message is the same as Go's.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -16,6 +16,13 @@ pub fn quote(bytes: &[u8]) -> String {
     quoted
 }
 
+/// Escapes every byte as `\xNN`, without quotes.
+pub fn escape_hex(bytes: &[u8]) -> String {
+    let mut escaped = String::with_capacity(4 * bytes.len());
+    bytes.iter().for_each(|byte| push_hex(&mut escaped, *byte));
+    escaped
+}
+
 /// Parses the quoted string (`"..."` with escapes, or `` `...` `` without) at the beginning of a
 /// text. Returns its bytes and the rest of the text, or `None` if there is no well-formed quoted
 /// string.
@@ -50,32 +57,35 @@ fn push_escaped(quoted: &mut String, character: char) {
         '\r' => quoted.push_str("\\r"),
         '\t' => quoted.push_str("\\t"),
         '\x0b' => quoted.push_str("\\v"),
+        ' '..='~' => quoted.push(character),
+        _ if character.is_ascii() => push_hex(quoted, character as u8),
         _ if is_printable(character) => quoted.push(character),
         _ => match u32::from(character) {
-            code @ ..0x80 => push_hex(quoted, code as u8),
             code @ ..0x1_0000 => push_formatted(quoted, format_args!("\\u{code:04x}")),
             code => push_formatted(quoted, format_args!("\\U{code:08x}")),
         },
     }
 }
 
-/// Whether Go prints the character unescaped: the space, letters, marks, numbers, punctuation and
+/// Whether Go prints a character beyond ASCII unescaped: letters, marks, numbers, punctuation and
 /// symbols.
 fn is_printable(character: char) -> bool {
-    if character == ' ' {
-        return true;
-    }
     if character.is_whitespace() || character.is_control() {
         return false;
     }
     // Rust's `escape_debug` escapes the same characters as Go, except that it also escapes a
     // combining mark at the start of a string. Prepending a letter avoids that difference.
-    let quoted: String = format!("a{character}").escape_debug().collect();
-    !quoted.contains("\\u{")
+    let mut buffer = [b'a'; 5];
+    let length = 1 + character.encode_utf8(&mut buffer[1..]).len();
+    let text = str::from_utf8(&buffer[..length]).expect("two characters are UTF-8");
+    text.escape_debug().nth(1) == Some(character)
 }
 
 fn push_hex(quoted: &mut String, byte: u8) {
-    push_formatted(quoted, format_args!("\\x{byte:02x}"));
+    const DIGITS: &[u8; 16] = b"0123456789abcdef";
+    quoted.push_str("\\x");
+    quoted.push(char::from(DIGITS[usize::from(byte >> 4)]));
+    quoted.push(char::from(DIGITS[usize::from(byte & 0xf)]));
 }
 
 fn push_formatted(quoted: &mut String, arguments: std::fmt::Arguments<'_>) {
@@ -151,6 +161,13 @@ mod tests {
         ] {
             assert_eq!(quote(bytes), quoted);
         }
+    }
+
+    #[test]
+    fn every_byte_is_escaped_with_two_digits() {
+        let all: Vec<u8> = (0..=255).collect();
+        let expected: String = all.iter().map(|byte| format!("\\x{byte:02x}")).collect();
+        assert_eq!(escape_hex(&all), expected);
     }
 
     #[test]

@@ -3,15 +3,17 @@
 //! Each page is a separate request with its own timeout, and is printed when it arrives. With `-w
 //! json`, each result is an object on its own line, with keys and values in base64.
 
+use std::cell::Cell;
 use std::ffi::OsString;
 
 use balsa_backup::ProgressBar;
-use balsa_go_syntax::quote;
+use balsa_go_syntax::{escape_hex, quote};
 use balsa_proto::balsa::monitor::v1::{HistoryRequest, ListRequest, SearchRequest, Version};
 use balsa_proto::etcdserverpb::RangeRequest;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 use tonic::{Response, Status};
 
@@ -25,6 +27,8 @@ use crate::terminal;
 
 /// The number of results that one request asks for.
 const PAGE_SIZE: usize = 1000;
+/// How many values `history --values` requests at once. Concurrent reads share a round of heartbeats.
+const CONCURRENT_GETS: usize = 16;
 
 /// Prints one level of the key tree.
 pub(crate) async fn run_ls(globals: &GlobalFlags, args: &LsArgs) -> Result<(), Failure> {
@@ -50,16 +54,25 @@ pub(crate) async fn run_ls(globals: &GlobalFlags, args: &LsArgs) -> Result<(), F
             continue;
         }
 
-        for child in page.children {
-            let (size, mut fields) = match child.version {
-                Some(version) => (format_size(version.value_bytes), version_fields(version)),
-                None if child.keys == 1 => ("1 key".to_owned(), json!({ "keys": 1 })),
-                None => (format!("{} keys", child.keys), json!({ "keys": child.keys })),
-            };
-            fields["key"] = base64(&child.key);
+        pages.print(&page.children, |child| {
+            if pages.is_json {
+                let mut fields =
+                    child.version.map_or_else(|| json!({ "keys": child.keys }), version_fields);
+                fields["key"] = base64(&child.key);
+                return fields.to_string();
+            }
+
             let key = pages.display(&child.key);
-            pages.print(if args.long { format!("{size:>13}  {key}") } else { key }, fields)?;
-        }
+            if !args.long {
+                return key;
+            }
+            let size = match child.version {
+                Some(version) => format_size(version.value_bytes),
+                None if child.keys == 1 => "1 key".to_owned(),
+                None => format!("{} keys", child.keys),
+            };
+            format!("{size:>13}  {key}")
+        })?;
 
         if pages.is_done(!page.next.is_empty()) {
             return Ok(());
@@ -89,18 +102,22 @@ pub(crate) async fn run_find(globals: &GlobalFlags, args: &FindArgs) -> Result<(
         let step = pages.fetch(async |server| server.monitor().search(request.clone()).await);
         let step = step.await?;
 
-        for found in step.matches {
-            // Dropping the old bar erases it before the match is printed.
+        if !step.matches.is_empty() {
+            // Dropping the old bar erases it before the matches are printed.
             progress = ProgressBar::new();
-            let mut fields = version_fields(found.version.unwrap_or_default());
-            fields["key"] = base64(&found.key);
-            let mut line = pages.display(&found.key);
-            if !found.excerpt.is_empty() {
-                fields["excerpt"] = base64(&found.excerpt);
-                line = format!("{line}\t{}", pages.display(&found.excerpt));
-            }
-            pages.print(line, fields)?;
         }
+        pages.print(&step.matches, |found| {
+            let excerpt = Some(&found.excerpt).filter(|excerpt| !excerpt.is_empty());
+            if pages.is_json {
+                let mut fields = version_fields(found.version.unwrap_or_default());
+                fields["key"] = base64(&found.key);
+                if let Some(excerpt) = excerpt {
+                    fields["excerpt"] = base64(excerpt);
+                }
+                return fields.to_string();
+            }
+            pages.with_column(pages.display(&found.key), excerpt)
+        })?;
 
         if pages.is_done(!step.next.is_empty()) {
             return Ok(());
@@ -123,28 +140,24 @@ pub(crate) async fn run_history(globals: &GlobalFlags, args: &HistoryArgs) -> Re
         request.limit = pages.size();
         let page = pages.fetch(async |server| server.monitor().history(request.clone()).await);
         let page = page.await?;
-        for version in &page.versions {
-            let Version { mod_revision, version: number, value_bytes, .. } = *version;
-            let mut fields = version_fields(*version);
-            let mut line = match number {
-                0 => format!("revision {mod_revision}\tdeleted"),
-                _ => format!(
-                    "revision {mod_revision}\tversion {number}\t{}",
-                    format_size(value_bytes)
-                ),
-            };
-
-            if args.values && number > 0 {
+        for versions in page.versions.chunks(if args.values { CONCURRENT_GETS } else { PAGE_SIZE })
+        {
+            let read_value = async |server: &Connection, version: &Version| {
+                if !args.values || version.version == 0 {
+                    return Ok((*version, None));
+                }
                 let key = request.key.clone();
-                let revision = mod_revision.max(page.oldest_revision);
+                let revision = version.mod_revision.max(page.oldest_revision);
                 let get = RangeRequest { key, revision, serializable, ..RangeRequest::default() };
-                let mut found =
-                    pages.fetch(async |server| server.kv().range(get.clone()).await).await?;
-                let value = found.kvs.pop().unwrap_or_default().value;
-                fields["value"] = base64(&value);
-                line = format!("{line}\t{}", pages.display(&value));
-            }
-            pages.print(line, fields)?;
+                let mut found = server.kv().range(get).await?.into_inner();
+                Ok::<_, Status>((*version, Some(found.kvs.pop().unwrap_or_default().value)))
+            };
+            let versions = pages.fetch(async |server| {
+                let reads = versions.iter().map(|version| read_value(&server, version));
+                try_join_all(reads).await.map(Response::new)
+            });
+            let versions = versions.await?;
+            pages.print(&versions, |(version, value)| pages.version(*version, value.as_ref()))?;
         }
 
         match page.versions.last() {
@@ -174,7 +187,7 @@ struct Paginator {
     is_json: bool,
     is_hex: bool,
     /// How many more results may be printed.
-    left: usize,
+    left: Cell<usize>,
 }
 
 impl Paginator {
@@ -190,19 +203,19 @@ impl Paginator {
         };
 
         let servers = Servers::new(&settings, &settings.endpoints)?;
-        let left = if args.limit == 0 { usize::MAX } else { args.limit };
+        let left = Cell::new(if args.limit == 0 { usize::MAX } else { args.limit });
         Ok(Paginator { servers, is_serializable, is_json, is_hex: settings.output.hex, left })
     }
 
     fn is_done(&self, has_next_page: bool) -> bool {
-        if has_next_page && self.left == 0 {
+        if has_next_page && self.left.get() == 0 {
             terminal::print_note("stopped at --limit; there may be more");
         }
-        !has_next_page || self.left == 0
+        !has_next_page || self.left.get() == 0
     }
 
     fn size(&self) -> u32 {
-        self.left.min(PAGE_SIZE) as u32
+        self.left.get().min(PAGE_SIZE) as u32
     }
 
     async fn fetch<T>(
@@ -224,7 +237,7 @@ impl Paginator {
     /// result takes one line and cannot contain terminal control sequences.
     fn display(&self, bytes: &[u8]) -> String {
         match str::from_utf8(bytes) {
-            _ if self.is_hex => bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect(),
+            _ if self.is_hex => escape_hex(bytes),
             Ok(text) if !text.starts_with('"') && !text.contains(char::is_control) => {
                 text.to_owned()
             }
@@ -232,10 +245,41 @@ impl Paginator {
         }
     }
 
-    fn print(&mut self, line: String, fields: Value) -> Result<(), Failure> {
-        self.left = self.left.saturating_sub(1);
-        let line = if self.is_json { fields.to_string() } else { line };
-        terminal::print((line + "\n").as_bytes())
+    /// Appends a tab and `column` to a line, if there is such a column.
+    fn with_column(&self, line: String, column: Option<&Bytes>) -> String {
+        match column {
+            Some(column) => format!("{line}\t{}", self.display(column)),
+            None => line,
+        }
+    }
+
+    /// Formats a line of `history`.
+    fn version(&self, version: Version, value: Option<&Bytes>) -> String {
+        if self.is_json {
+            let mut fields = version_fields(version);
+            if let Some(value) = value {
+                fields["value"] = base64(value);
+            }
+            return fields.to_string();
+        }
+
+        let Version { mod_revision, version: number, value_bytes, .. } = version;
+        let line = match number {
+            0 => format!("revision {mod_revision}\tdeleted"),
+            _ => format!("revision {mod_revision}\tversion {number}\t{}", format_size(value_bytes)),
+        };
+        self.with_column(line, value)
+    }
+
+    /// Prints a line for each result, with one write.
+    fn print<T>(&self, results: &[T], line: impl Fn(&T) -> String) -> Result<(), Failure> {
+        self.left.set(self.left.get().saturating_sub(results.len()));
+        let mut text = String::new();
+        for result in results {
+            text += &line(result);
+            text.push('\n');
+        }
+        terminal::print(text.as_bytes())
     }
 }
 

@@ -1,6 +1,6 @@
 //! The `fields` format: all fields of a response, one per line, as `"Name" : value`.
 
-use std::fmt::Display;
+use std::fmt::{Display, Write};
 
 use balsa_go_syntax::{format_duration, quote};
 use balsa_proto::etcdserverpb::{
@@ -205,16 +205,16 @@ impl Fields {
     }
 
     fn key_value(&mut self, prefix: &str, kv: &KeyValue) {
-        self.quoted(&format!("{prefix}Key"), &kv.key);
-        self.field(&format!("{prefix}CreateRevision"), kv.create_revision);
-        self.field(&format!("{prefix}ModRevision"), kv.mod_revision);
-        self.field(&format!("{prefix}Version"), kv.version);
-        self.quoted(&format!("{prefix}Value"), &kv.value);
-        self.lease_id(&format!("{prefix}Lease"), kv.lease);
+        self.quoted(format_args!("{prefix}Key"), &kv.key);
+        self.field(format_args!("{prefix}CreateRevision"), kv.create_revision);
+        self.field(format_args!("{prefix}ModRevision"), kv.mod_revision);
+        self.field(format_args!("{prefix}Version"), kv.version);
+        self.quoted(format_args!("{prefix}Value"), &kv.value);
+        self.lease_id(format_args!("{prefix}Lease"), kv.lease);
     }
 
     /// The id of a lease. In hexadecimal it is padded with zeros, unlike other ids.
-    fn lease_id(&mut self, name: &str, id: i64) {
+    fn lease_id(&mut self, name: impl Display, id: i64) {
         if self.hex {
             self.field(name, format_args!("{id:016x}"));
         } else {
@@ -222,7 +222,7 @@ impl Fields {
         }
     }
 
-    fn id(&mut self, name: &str, id: u64) {
+    fn id(&mut self, name: impl Display, id: u64) {
         if self.hex {
             self.field(name, format_args!("{id:x}"));
         } else {
@@ -230,12 +230,12 @@ impl Fields {
         }
     }
 
-    fn quoted(&mut self, name: &str, value: &[u8]) {
+    fn quoted(&mut self, name: impl Display, value: &[u8]) {
         self.field(name, quote(value));
     }
 
-    fn field(&mut self, name: &str, value: impl Display) {
-        self.text += &format!("\"{name}\" : {value}\n");
+    fn field(&mut self, name: impl Display, value: impl Display) {
+        writeln!(self.text, "\"{name}\" : {value}").expect("writing to a String cannot fail");
     }
 
     /// Adds the empty line after each element of a list.

@@ -340,17 +340,19 @@ fn anonymous(write_fields: impl Fn(&mut Object<'_>)) -> impl GoStruct {
 struct Object<'a>(&'a mut Vec<u8>);
 
 impl Object<'_> {
-    fn field(&mut self, name: &str, value: &impl GoValue) {
+    /// Writes a field. Its name must need no escapes.
+    fn field(&mut self, name: &'static str, value: &impl GoValue) {
         if self.0.last() != Some(&b'{') {
             self.0.push(b',');
         }
-        write_scalar(name, self.0);
-        self.0.push(b':');
+        self.0.push(b'"');
+        self.0.extend_from_slice(name.as_bytes());
+        self.0.extend_from_slice(b"\":");
         value.write(self.0);
     }
 
     /// Writes a field unless it has its zero value, like Go's tag `omitempty`.
-    fn unless_zero(&mut self, name: &str, value: &impl GoValue) {
+    fn unless_zero(&mut self, name: &'static str, value: &impl GoValue) {
         if !value.is_zero() {
             self.field(name, value);
         }
@@ -432,7 +434,10 @@ impl<T: GoValue> GoValue for Array<'_, T> {
 
 impl GoValue for Bytes {
     fn write(&self, out: &mut Vec<u8>) {
-        write_scalar(&STANDARD.encode(self), out);
+        // No character of base64 needs an escape.
+        out.push(b'"');
+        out.extend_from_slice(STANDARD.encode(self).as_bytes());
+        out.push(b'"');
     }
 
     fn is_zero(&self) -> bool {
@@ -456,7 +461,7 @@ macro_rules! scalars {
 
 scalars!(bool, i32, u32, i64, u64, String);
 
-fn write_scalar(value: &(impl Serialize + ?Sized), out: &mut Vec<u8>) {
+fn write_scalar(value: &impl Serialize, out: &mut Vec<u8>) {
     let mut serializer = serde_json::Serializer::with_formatter(out, GoFormatter);
     value.serialize(&mut serializer).expect("a Vec accepts every write");
 }

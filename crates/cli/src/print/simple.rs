@@ -1,6 +1,6 @@
 //! The `simple` format: short, human-readable text.
 
-use balsa_go_syntax::{format_duration, quote};
+use balsa_go_syntax::{escape_hex, format_duration, quote};
 use balsa_proto::authpb::{Permission, permission};
 use balsa_proto::etcdserverpb::{
     AlarmMember, DeleteRangeResponse, PutResponse, RangeResponse, TxnResponse, WatchResponse,
@@ -236,8 +236,7 @@ fn key_value(text: &mut Vec<u8>, kv: &KeyValue, output: Output) {
 
 fn bytes(text: &mut Vec<u8>, bytes: &[u8], hex: bool) {
     if hex {
-        let escaped: String = bytes.iter().map(|byte| format!("\\x{byte:02x}")).collect();
-        line(text, escaped.as_bytes());
+        line(text, escape_hex(bytes).as_bytes());
     } else {
         line(text, bytes);
     }
