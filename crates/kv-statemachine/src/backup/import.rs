@@ -6,6 +6,7 @@ use std::sync::Arc;
 use balsa_raft_core::{Index, LogId, Membership, SnapshotMeta};
 use balsa_raft_storage::{Order, RawStateMachine, StateStore, StorageError};
 use bytes::Bytes;
+use twox_hash::XxHash3_128;
 
 use super::auth::read_status;
 use super::bolt::BoltReader;
@@ -101,8 +102,14 @@ fn import_as(
     let writer = empty.writer(Arc::clone(&store), RowCache::default());
     let compact_revision = read_compact_revision(&mut file)?;
     let removed_through = if revision_bump > 0 { i64::MAX } else { compact_revision };
-    let mut import =
-        Importer { store: store.as_ref(), writer, removed_through, value_sum: 0, keyless: None };
+    let mut import = Importer {
+        store: store.as_ref(),
+        writer,
+        seen: SeenKeys::new(file.bytes()),
+        removed_through,
+        value_sum: 0,
+        keyless: None,
+    };
 
     let revision = import.history(&mut file, compact_revision)?.max(compact_revision);
     import.leases(&mut file)?;
@@ -152,6 +159,8 @@ fn import_as(
     // change since revision 0, although the backup may lack some of them.
     while machine.idle()? {}
 
+    // The caller needs the state on disk. That can happen while the hash is computed.
+    store.begin_flush()?;
     let state_hash = machine.reader().view().state_hash_with(LargeValues::Sum(import.value_sum))?;
     Ok(ImportedStore { machine, keys_of_missing_leases, state_hash })
 }
@@ -210,6 +219,7 @@ pub(super) fn read_corruption_alarms(
 struct Importer<'a> {
     store: &'a dyn StateStore,
     writer: Writer,
+    seen: SeenKeys,
     /// Versions that were replaced or deleted at or before this revision count as compacted.
     removed_through: i64,
     /// The sum of the hashes of the large values imported so far; see [`LargeValues::Sum`].
@@ -250,7 +260,8 @@ impl Importer<'_> {
         version: Option<Version>,
         compact_revision: i64,
     ) -> Result<(), StorageError> {
-        let old = latest(&self.writer.overlay, &key)?;
+        let is_new = self.seen.insert(&key);
+        let old = if is_new { None } else { latest(&self.writer.overlay, &key)? };
 
         // Skip a deletion if the version that it deleted has been compacted. A deletion at the
         // compact revision itself is kept, because a watch can start there.
@@ -335,6 +346,31 @@ impl Importer<'_> {
             auth.set_status(overlay, status);
         }
         Ok(())
+    }
+}
+
+/// A Bloom filter of the keys imported so far, with one hash function.
+///
+/// Most rows of a compacted backup are the first of their key. Looking for an earlier version in the
+/// store would cost a fifth of the import.
+struct SeenKeys(Vec<u8>);
+
+impl SeenKeys {
+    const MAX_BYTES: u64 = 16 << 20;
+
+    /// A row takes at least 48 bytes of a database, so a key gets six bits or more, up to the limit.
+    fn new(database_bytes: u64) -> SeenKeys {
+        SeenKeys(vec![0; (database_bytes / 64).clamp(1, Self::MAX_BYTES) as usize])
+    }
+
+    /// Adds a key. Returns true only if it is certainly new.
+    fn insert(&mut self, key: &[u8]) -> bool {
+        let bit = XxHash3_128::oneshot(key) as usize % (8 * self.0.len());
+        let byte = &mut self.0[bit / 8];
+        let mask = 1 << (bit % 8);
+        let is_new = *byte & mask == 0;
+        *byte |= mask;
+        is_new
     }
 }
 
