@@ -25,6 +25,9 @@ pub const REVISION_BUMP: u64 = 1_000_000_000;
 const DOWNLOAD_SHARE: f64 = 0.4;
 const REPLAY_SHARE: f64 = 0.5;
 
+/// How much of a restored file is written or read at a time.
+const BUFFER_BYTES: usize = 256 << 10;
+
 /// The moment to restore.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestorePoint {
@@ -175,7 +178,8 @@ impl Archive {
 
         let replay = BackupReplay::open(database, scratch).map_err(replay_error(directory))?;
         let time = Timestamp(snapshot.time_ms);
-        let mut restore = Restore { replay, last, time, users: snapshot.users, missing: None };
+        let users = snapshot.users;
+        let mut restore = Restore { replay, last, time, users, segments: 0, missing: None };
         let mut replayed = |fraction| progress(DOWNLOAD_SHARE + REPLAY_SHARE * fraction);
         restore.missing = restore.run(self, snapshot, directory, &mut replayed).await?;
         Ok(restore)
@@ -269,6 +273,8 @@ pub(crate) struct Restore<S: Write> {
     time: Timestamp,
     /// The version of the users in the last segment that was replayed.
     users: Option<UsersVersion>,
+    /// How many segments of the snapshot's generation have been replayed.
+    pub segments: u64,
     /// See [`RestoreReport::missing`].
     pub missing: Option<String>,
 }
@@ -278,7 +284,9 @@ impl<S: Read + Write + Seek> Restore<S> {
     /// be lower than the replayed one.
     pub(crate) fn write(self, file: &File, path: &Path, revision: i64) -> Result<(), Error> {
         let bump = revision.abs_diff(self.replay.revision().0);
-        self.replay.write(&mut BufWriter::new(file), bump).map_err(replay_error(path))
+        self.replay
+            .write(&mut BufWriter::with_capacity(BUFFER_BYTES, file), bump)
+            .map_err(replay_error(path))
     }
 
     /// Replays the segments that follow `snapshot`. If the latest state was requested but the
@@ -294,6 +302,7 @@ impl<S: Read + Write + Seek> Restore<S> {
         let mut reader = archive.segments_after(snapshot, self.replay.revision().0).await?;
         let mut complete_at = Timestamp(snapshot.time_ms);
         let mut halt = None;
+        let mut is_rebuilt = false;
 
         let gap = loop {
             if self.last.is_some_and(|last| self.replay.revision() >= last) {
@@ -304,6 +313,9 @@ impl<S: Read + Write + Seek> Restore<S> {
                     complete_at = Timestamp(segment.time_ms);
                     halt = segment.halt.take();
                     self.users = segment.users;
+                    if !is_rebuilt {
+                        self.segments += 1;
+                    }
                     self.apply(*segment).map_err(replay_error(path))?;
                     progress(self.fraction(snapshot, &reader));
                 }
@@ -311,6 +323,7 @@ impl<S: Read + Write + Seek> Restore<S> {
                 // Continue into the generation of a rebuilt cluster. That cluster may have been
                 // lost again before its first snapshot was complete.
                 Next::NewGeneration(next) if next.rebuilt_at > 0 && self.last.is_none() => {
+                    is_rebuilt = true;
                     self.replay.skip_to(Revision(next.rebuilt_at));
                     reader =
                         SegmentReader::open(archive, next.id, next.first_segment, next.rebuilt_at)
@@ -404,7 +417,7 @@ pub(crate) fn replay_error(path: &Path) -> impl Fn(BackupError) -> Error {
 fn append_sha256(mut file: &File) -> io::Result<()> {
     file.rewind()?;
     let mut hash = Context::new(&SHA256);
-    let mut buffer = vec![0; 1 << 20];
+    let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         match file.read(&mut buffer)? {
             0 => return file.write_all(hash.finish().as_ref()),

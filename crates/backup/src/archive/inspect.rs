@@ -90,9 +90,9 @@ impl Archive {
 
     /// Checks that the archive can be restored.
     ///
-    /// This reads every snapshot, and every segment that a restore may need. It then replays the
-    /// newest snapshot and the segments after it, as a restore does. The replay needs room for that
-    /// snapshot in the temporary directory.
+    /// This reads every snapshot, and every segment that a restore may need. It replays the newest
+    /// snapshot and the segments after it, as a restore does. The replay needs room for that snapshot
+    /// in the temporary directory.
     ///
     /// If the report lists no problems and has a last revision, the latest recorded write can be
     /// restored. If the source is still in use, also check [`VerifyReport::is_stale`].
@@ -123,10 +123,25 @@ impl Archive {
             VerifyReport { recorded_at: head.time, is_stale, ..VerifyReport::default() };
         report.problems.extend(snapshots.damaged.into_iter().map(|(_, why)| Error::broken(why)));
 
-        // Each snapshot is a step, and so are its segments and the replay.
+        // Each snapshot is a step, and so are its segments. A replay reads and checks the newest
+        // snapshot and its segments. They are read again only to find out why it has failed.
         let steps = 2.0 * snapshots.complete.len() as f64 + 1.0;
+        let mut replayed = None;
+        if let Some(newest) = snapshots.complete.last() {
+            let mut replaying = |fraction| progress(fraction / steps);
+            let directory = env::temp_dir();
+            replayed =
+                Some(self.replay(newest, None, &directory, io::empty(), &mut replaying).await);
+        }
+
+        let newest_step = snapshots.complete.len();
         let mut intact = Vec::new();
-        for (step, snapshot) in snapshots.complete.into_iter().enumerate() {
+        for (step, snapshot) in (1..).zip(snapshots.complete) {
+            if step == newest_step && matches!(replayed, Some(Ok(_))) {
+                intact.push(snapshot);
+                break;
+            }
+
             let mut bytes = 0;
             let count = |part: &[u8]| {
                 bytes += part.len();
@@ -142,24 +157,27 @@ impl Archive {
 
         report.snapshots = intact.len() as u64;
         for (index, snapshot) in intact.iter().enumerate() {
-            let last = intact.get(index + 1).map_or(u64::MAX, |next| next.segment);
-            self.verify_segments(snapshot, last, &mut report).await?;
-            progress((steps - (intact.len() - index) as f64) / steps);
+            match (intact.get(index + 1), &replayed) {
+                (None, Some(Ok(replayed))) => {
+                    report.segments += replayed.segments;
+                    report.last_revision = Some(replayed.replay.revision().0);
+                }
+                (next, _) => {
+                    let last = next.map_or(u64::MAX, |next| next.segment);
+                    self.verify_segments(snapshot, last, &mut report).await?;
+                }
+            }
+            progress((steps + 1.0 - (intact.len() - index) as f64) / steps);
         }
 
-        if let Some(newest) = intact.last().filter(|_| report.problems.is_empty()) {
-            let mut replayed = |fraction| progress((steps - 1.0 + fraction) / steps);
-            match self.replay(newest, None, &env::temp_dir(), io::empty(), &mut replayed).await {
-                Ok(replayed) => {
-                    report.last_revision = Some(replayed.replay.revision().0);
-                    report.problems.extend(replayed.missing.map(Error::Rejected));
-                }
-                Err(problem @ Error::Broken { .. }) => {
-                    report.last_revision = None;
-                    report.problems.push(problem);
-                }
-                Err(error) => return Err(error),
+        match replayed.filter(|_| report.problems.is_empty()) {
+            Some(Ok(replayed)) => report.problems.extend(replayed.missing.map(Error::Rejected)),
+            Some(Err(problem @ Error::Broken { .. })) => {
+                report.last_revision = None;
+                report.problems.push(problem);
             }
+            Some(Err(error)) => return Err(error),
+            None => {}
         }
 
         // A recorder that has halted has logged in since.

@@ -32,7 +32,6 @@ mod retention;
 mod s3;
 mod times;
 
-use std::io::Read;
 use std::path::{self, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
@@ -445,10 +444,10 @@ fn compress(bytes: &[u8]) -> Vec<u8> {
 
 /// Decompresses a Zstandard frame. Returns `None` if the frame is damaged.
 fn decompress(frame: &[u8]) -> Option<Bytes> {
-    let mut bytes = Vec::new();
-    let mut decoder = zstd::Decoder::with_buffer(frame).ok()?.take(MAX_OBJECT_BYTES as u64);
-    decoder.read_to_end(&mut bytes).ok()?;
-    (decoder.limit() > 0).then(|| bytes.into())
+    // `compress` records the size in the frame, so the contents go straight to their final place.
+    let size = zstd::zstd_safe::get_frame_content_size(frame).ok()??;
+    let size = usize::try_from(size).ok().filter(|size| *size < MAX_OBJECT_BYTES)?;
+    zstd::bulk::decompress(frame, size).ok().map(Bytes::from)
 }
 
 /// Checks a stream in etcd's snapshot format against the SHA-256 at its end.
@@ -474,9 +473,12 @@ impl Default for SnapshotHash {
 impl SnapshotHash {
     /// Adds the next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
-        self.held_back.extend_from_slice(bytes);
-        let hashed = self.held_back.len().saturating_sub(SHA256_OUTPUT_LEN);
-        self.context.update(self.held_back.drain(..hashed).as_slice());
+        let hashed = (self.held_back.len() + bytes.len()).saturating_sub(SHA256_OUTPUT_LEN);
+        let released = hashed.min(self.held_back.len());
+        let (now, later) = bytes.split_at(hashed - released);
+        self.context.update(self.held_back.drain(..released).as_slice());
+        self.context.update(now);
+        self.held_back.extend_from_slice(later);
     }
 
     /// Returns the SHA-256 if it is correct.
@@ -510,4 +512,35 @@ fn part_prefix(snapshot: &SnapshotManifest) -> String {
 
 fn part_name(snapshot: &SnapshotManifest, number: u64) -> String {
     format!("{PARTS}/{}{number:06}", part_prefix(snapshot))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_snapshot_is_checked_in_chunks_of_any_size() {
+        let database: Vec<u8> = (0..100).collect();
+        let expected = digest(&SHA256, &database);
+        let snapshot = [&database, expected.as_ref()].concat();
+
+        for chunk_bytes in 1..=snapshot.len() {
+            let check = |snapshot: &[u8]| {
+                let mut hash = SnapshotHash::default();
+                snapshot.chunks(chunk_bytes).for_each(|chunk| hash.update(chunk));
+                hash.finish()
+            };
+            assert_eq!(check(&snapshot).as_deref(), Some(expected.as_ref()), "{chunk_bytes}");
+            assert_eq!(check(&snapshot[1..]), None, "{chunk_bytes}");
+        }
+    }
+
+    #[test]
+    fn only_a_whole_frame_is_decompressed() {
+        for contents in [&b""[..], &[7; 1000]] {
+            let frame = compress(contents);
+            assert_eq!(decompress(&frame).as_deref(), Some(contents));
+            assert_eq!(decompress(&frame[..frame.len() - 1]), None);
+        }
+    }
 }

@@ -28,6 +28,26 @@ pub(crate) async fn cut_over(world: &World) -> Result<i64, Error> {
 }
 
 #[test]
+fn a_verification_reads_an_intact_snapshot_once() {
+    simulate(async {
+        let mut world = World::with_standby().await;
+        world.put("after the snapshot");
+        world.until_recorded().await;
+        world.recorder = None;
+        world.follower = None;
+        world.objects.reads.lock().unwrap().clear();
+
+        let report = world.archive().verify().await.unwrap();
+        assert_eq!((report.snapshots, report.last_revision), (1, Some(world.revision())));
+        assert!(report.segments > 0 && report.problems.is_empty(), "{report:?}");
+
+        let reads = world.objects.reads.lock().unwrap();
+        let part_reads = reads.iter().filter(|name| name.starts_with("parts/")).count();
+        assert_eq!(part_reads, world.objects.in_directory("parts").len());
+    });
+}
+
+#[test]
 fn an_empty_source_halts_the_recorder_until_the_operator_accepts_it() {
     simulate(async {
         let mut world = World::with_standby().await;

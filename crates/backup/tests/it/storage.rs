@@ -20,6 +20,8 @@ pub(crate) struct Objects {
     pub write_delay: Mutex<Duration>,
     /// Whether reads fail.
     pub is_down: AtomicBool,
+    /// The name of each object that was read.
+    pub reads: Mutex<Vec<String>>,
 }
 
 impl Objects {
@@ -103,6 +105,7 @@ impl Storage for Objects {
         if self.is_down.load(Ordering::Relaxed) {
             return Err(io::ErrorKind::ConnectionRefused.into());
         }
+        self.reads.lock().unwrap().push(name.to_owned());
         Ok(self.perform(|all| all.get(name).cloned()).await)
     }
 

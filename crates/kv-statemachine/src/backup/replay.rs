@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::io::{BufWriter, Read, Seek, SeekFrom, Write};
+use std::io::{BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 
 use bytes::Bytes;
 use twox_hash::XxHash3_128;
@@ -20,6 +20,9 @@ use crate::types::limits::MAX_REVISION;
 use crate::types::request::GrantLeaseRequest;
 use crate::types::response::KeyValue;
 use crate::types::standby::{KeyChange, RevisionChanges, STAND_IN_TTL_SECONDS};
+
+/// How much of the scratch file is written or read at a time.
+const BUFFER_BYTES: usize = 256 << 10;
 
 type Rows = BTreeMap<Bytes, Bytes>;
 
@@ -76,7 +79,7 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
         check_layout(&mut file)?;
 
         let mut replay = BackupReplay {
-            scratch: BufWriter::new(scratch),
+            scratch: BufWriter::with_capacity(BUFFER_BYTES, scratch),
             scratch_bytes: 0,
             keys: BTreeMap::new(),
             leases: BTreeMap::new(),
@@ -231,10 +234,15 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
         let keyless = (last < revision).then(|| Ok((compacted, Bytes::new())));
 
         let mut scratch = self.scratch.into_inner().map_err(|error| error.into_error())?;
+        scratch.rewind()?;
+        let mut scratch = BufReader::with_capacity(BUFFER_BYTES, scratch);
+        let mut position = 0;
         let keys = versions.iter().map(|version| {
             let mut row = vec![0; version.length];
-            scratch.seek(SeekFrom::Start(version.offset))?;
+            // Unlike `seek`, this keeps the buffer.
+            scratch.seek_relative((version.offset - position).cast_signed())?;
             scratch.read_exact(&mut row)?;
+            position = version.offset + version.length as u64;
             Ok((codec::change(version.written, false), row.into()))
         });
         let leases = self.leases.iter();
@@ -266,28 +274,30 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
     /// backup's `key` bucket.
     fn record(&mut self, at: Change, change: &KeyChange, row: &[u8]) -> Result<(), BackupError> {
         let hash = XxHash3_128::oneshot(&change.key);
-        if let Some(old) = self.keys.remove(&hash).filter(|old| old.lease != LeaseId::NONE) {
+        let old = if change.is_deletion() {
+            self.keys.remove(&hash)
+        } else {
+            let version = LatestVersion {
+                written: at,
+                create: change.create_revision.0,
+                version: change.version,
+                lease: change.lease,
+                offset: self.scratch_bytes,
+                length: row.len(),
+            };
+            self.scratch.write_all(row)?;
+            self.scratch_bytes += row.len() as u64;
+
+            if change.lease != LeaseId::NONE {
+                self.lease(change.lease).keys += 1;
+            }
+            self.keys.insert(hash, version)
+        };
+
+        if let Some(old) = old.filter(|old| old.lease != LeaseId::NONE) {
             self.lease(old.lease).keys -= 1;
         }
-        if change.is_deletion() {
-            return Ok(());
-        }
-
-        if change.lease != LeaseId::NONE {
-            self.lease(change.lease).keys += 1;
-        }
-        let version = LatestVersion {
-            written: at,
-            create: change.create_revision.0,
-            version: change.version,
-            lease: change.lease,
-            offset: self.scratch_bytes,
-            length: row.len(),
-        };
-        self.keys.insert(hash, version);
-
-        self.scratch_bytes += row.len() as u64;
-        Ok(self.scratch.write_all(row)?)
+        Ok(())
     }
 
     fn lease(&mut self, id: LeaseId) -> &mut LeaseUse {
