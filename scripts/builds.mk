@@ -76,3 +76,14 @@ $(TARGET_DIR)/etcd/benchmark: tests/bench/benchmark/go.mod
 $(TARGET_DIR)/etcd/kubebench: $(wildcard tests/bench/kubebench/*)
 	directory=$$(scripts/etcd "$(abspath $(@D))"); go=$$(scripts/go "$$directory"); \
 		cd $(<D); CGO_ENABLED=0 "$$go" build -mod=readonly -o "$$directory/kubebench" .
+
+# The programs that embed Balsa and etcd. The second is built in the module of etcd's server, with
+# the flags of scripts/etcd, so that nothing is compiled twice.
+.PHONY: embedded-clients
+embedded-clients: build $(TARGET_DIR)/etcd/embedded-etcd
+	cargo build $(FULL) --package balsa-embedded
+
+$(TARGET_DIR)/etcd/embedded-etcd: tests/bench/embedded/etcd.go tests/testkit/etcd/go.mod
+	directory=$$(scripts/etcd "$(abspath $(@D))"); go=$$(scripts/go "$$directory"); \
+		CGO_ENABLED=0 "$$go" build -C tests/testkit/etcd -mod=readonly -gcflags=all=-dwarf=false -ldflags=-w \
+		-o "$$directory/embedded-etcd" "$(abspath $<)"

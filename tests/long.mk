@@ -11,7 +11,7 @@ NODE_SEEDS ?= 2000
 # What `make bench` runs: the number of rounds, the loads (see `kvbench compare --help`), a factor
 # for their sizes, and the program that it compares with etcd.
 ROUNDS ?= 3
-LOADS ?= kubernetes,100kb,small,everyday,large,aged,replicas
+LOADS ?= kubernetes,100kb,small,everyday,large,aged,replicas,tools
 SCALE ?= 1
 BALSA ?= $(TARGET_DIR)/release/balsa
 # An earlier build of it, which takes etcd's place. The results are then only printed.
@@ -60,7 +60,7 @@ test-long: ## Run all that .ci/run leaves out, for hours; PARTS="compat fuzz" se
 		echo "== $$part $$result in $$((SECONDS - began)) s at $$commit"; \
 	done; [[ -z $$failed ]] || { echo "Failed:$$failed"; exit 1; }
 
-bench: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare Balsa with etcd, and update docs/performance.md; LOADS=small runs one group (CONTRIBUTING.md)
+bench: embedded-clients $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare Balsa with etcd, and update docs/performance.md; LOADS=small runs one group (CONTRIBUTING.md)
 	$(WITH_ROCKSDB) $(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
 		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd --check \
 		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) $(if $(EARLIER),--earlier $(EARLIER),--report $(REPORT))

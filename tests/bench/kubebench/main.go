@@ -75,6 +75,7 @@ type config struct {
 	json           bool
 	operation      string
 	keys, pageSize int
+	valueBytes     int
 	versions       int
 	deletedKeys    int
 	repeatFor      time.Duration
@@ -149,6 +150,7 @@ func parseFlags(args []string) (config, error) {
 	flags.BoolVar(&cfg.json, "json", false, "print the result as JSON")
 	flags.StringVar(&cfg.operation, "operation", "", "time one operation instead of running the load: "+operationNames())
 	flags.IntVar(&cfg.keys, "keys", 500_000, "the number of keys of put-keys, get-keys and delete-keys")
+	flags.IntVar(&cfg.valueBytes, "value-bytes", smallValueBytes, "the size of the values of put-keys")
 	flags.Uint64Var(&cfg.seed, "seed", 0, "selects the values that put-pods and compact-under-load write, and that get-pods and verify-pods expect")
 	flags.IntVar(&cfg.pageSize, "page-size", podsPerPage, "the number of pods in a page of the operation list")
 	flags.IntVar(&cfg.versions, "versions", 1_000_000, "the number of old versions of put-past and put-distinct")
@@ -210,6 +212,7 @@ func (cfg config) validate() error {
 		inRange("list-pages", cfg.listPages, 0, maxObjects),
 		inRange("list-interval", cfg.listInterval, time.Millisecond, maxDuration),
 		inRange("keys", cfg.keys, 1, maxObjects),
+		inRange("value-bytes", cfg.valueBytes, minPodBytes, maxPodBytes),
 		inRange("page-size", cfg.pageSize, 1, maxObjects),
 		inRange("versions", cfg.versions, 2*busyKeys, maxObjects),
 		inRange("deleted-keys", cfg.deletedKeys, 0, maxObjects),

@@ -254,10 +254,10 @@ func (o *operation) replayPods(ctx context.Context) error {
 	return expectCount(count, o.pods, "pods")
 }
 
-// putKeys writes numbered keys with small values, in batches.
+// putKeys writes numbered keys, in batches.
 func (o *operation) putKeys(ctx context.Context) error {
-	return o.putInBatches(ctx, o.keys, smallValueBytes, func(w *writer, number int) clientv3.Op {
-		return clientv3.OpPut(numbered(smallKeyPrefix, number), w.value(smallValueBytes))
+	return o.putInBatches(ctx, o.keys, o.valueBytes, func(w *writer, number int) clientv3.Op {
+		return clientv3.OpPut(numbered(smallKeyPrefix, number), w.value(o.valueBytes))
 	})
 }
 

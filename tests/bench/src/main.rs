@@ -57,7 +57,7 @@ struct CompareArgs {
     clients: PathBuf,
     /// The groups or single loads to run, separated by commas
     #[arg(long, value_enum, value_delimiter = ',')]
-    #[arg(default_value = "kubernetes,100kb,small,everyday,large,aged,replicas")]
+    #[arg(default_value = "kubernetes,100kb,small,everyday,large,aged,replicas,tools")]
     loads: Vec<Selection>,
     /// The number of rounds; each runs every load once on Balsa and once on etcd
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=100))]

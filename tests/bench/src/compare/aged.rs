@@ -76,6 +76,15 @@ const REPLAYS: [Call; 2] = [
 /// A store without a past, and the calls that are compared with it.
 type Reference<'a> = (&'a Target, &'a [Call]);
 
+/// The limit on a row's CPU time, relative to etcd's. It is the same in every state of the store.
+pub(super) fn max_cpu_ratio(row: &str) -> Option<f64> {
+    match row.split_once(", ")?.0 {
+        "list" | "list in pages" | "list of keys only" | "count" => Some(1.0),
+        "list at an old revision" | "HashKV" => Some(3.0),
+        _ => None,
+    }
+}
+
 impl Runner<'_> {
     /// Runs the whole load.
     pub(super) async fn aged(&mut self) -> Result<(), CompareError> {

@@ -6,9 +6,12 @@ use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
 use super::results::{BALSA, Metric, Row, Setup};
+use super::{aged, tools};
 
 /// The row of `HashKV`, which has a separate bound.
 pub(crate) const HASH_ROW: &str = "1 GB, HashKV";
+/// The row of small puts that has the strictest bounds.
+pub(crate) const LEADER_PUT_ROW: &str = "put, at the leader";
 /// The row of a large backup's first byte, which has a separate bound.
 pub(crate) const FIRST_BYTE_ROW: &str = "8 GB, first byte of a backup";
 /// The rows in which Balsa and etcd are about equally fast.
@@ -24,6 +27,9 @@ pub(crate) const ADDED_ROW: &str = "eight replicas, added to the leader";
 pub(crate) const PACED_ROW: &str = "8 KB pods, 300 writes/s";
 pub(crate) const COMPACTING_ROW: &str = "8 KB pods, during a compaction";
 
+/// The limit for every figure of the group `tools`.
+const TOOLS_BOUND: Bound = Bound::MaxRatio(1.5);
+
 /// The sides of most comparisons.
 pub(crate) const BALSA_AND_ETCD: [&str; 2] = ["Balsa", "etcd"];
 
@@ -37,6 +43,9 @@ pub enum Selection {
     Pods8Kb,
     /// The same at 300 writes per second, and the compaction of five minutes of that
     FixedRate,
+    /// Kubernetes with 8 KB pods for 12 minutes, for one round; needs 50 GB of disk space
+    #[value(name = "12min")]
+    Sustained,
     /// Kubernetes with 100 KB pods, as fast as possible
     #[value(name = "100kb")]
     Pods100Kb,
@@ -65,6 +74,14 @@ pub enum Selection {
     Readers,
     /// What eight read replicas cost the leader, compared with eight learners of etcd
     FanOut,
+    /// The next three loads
+    Tools,
+    /// Each command of kvctl, the JSON gateway and backups, on a store of 100 keys
+    ToolsSmall,
+    /// The output formats, the JSON gateway, the embedded client and backups, on 100,000 small keys
+    ToolsKeys,
+    /// The same on 50 MB of large values
+    ToolsValues,
 }
 
 /// What runs on one fresh cluster. Loads run, and are reported, in this order.
@@ -72,6 +89,7 @@ pub enum Selection {
 pub(crate) enum Load {
     Pods8Kb,
     FixedRate,
+    Sustained,
     Pods100Kb,
     Small,
     Idle,
@@ -83,6 +101,9 @@ pub(crate) enum Load {
     Aged,
     Readers,
     FanOut,
+    ToolsSmall,
+    ToolsKeys,
+    ToolsValues,
 }
 
 /// The loads that share a baseline, a table and a chart.
@@ -96,6 +117,7 @@ pub(crate) enum Group {
     Aged,
     Readers,
     FanOut,
+    Tools,
 }
 
 /// A limit for a row of the results.
@@ -125,6 +147,7 @@ impl Selection {
             Self::Kubernetes => vec![Load::Pods8Kb, Load::FixedRate],
             Self::Pods8Kb => vec![Load::Pods8Kb],
             Self::FixedRate => vec![Load::FixedRate],
+            Self::Sustained => vec![Load::Sustained],
             Self::Pods100Kb => vec![Load::Pods100Kb],
             Self::Small => vec![Load::Small],
             Self::Everyday => vec![Load::Idle, Load::Mixed, Load::Gigabyte, Load::ManyKeys],
@@ -138,6 +161,10 @@ impl Selection {
             Self::Replicas => vec![Load::Readers, Load::FanOut],
             Self::Readers => vec![Load::Readers],
             Self::FanOut => vec![Load::FanOut],
+            Self::Tools => vec![Load::ToolsSmall, Load::ToolsKeys, Load::ToolsValues],
+            Self::ToolsSmall => vec![Load::ToolsSmall],
+            Self::ToolsKeys => vec![Load::ToolsKeys],
+            Self::ToolsValues => vec![Load::ToolsValues],
         }
     }
 }
@@ -145,7 +172,9 @@ impl Selection {
 impl Load {
     pub(crate) fn group(self) -> Group {
         match self {
-            Self::Pods8Kb | Self::FixedRate | Self::Pods100Kb => Group::Kubernetes,
+            Self::Pods8Kb | Self::FixedRate | Self::Sustained | Self::Pods100Kb => {
+                Group::Kubernetes
+            }
             Self::Small => Group::Small,
             Self::Idle | Self::Mixed | Self::Gigabyte | Self::ManyKeys => Group::Everyday,
             Self::Large => Group::Large,
@@ -153,13 +182,20 @@ impl Load {
             Self::Aged => Group::Aged,
             Self::Readers => Group::Readers,
             Self::FanOut => Group::FanOut,
+            Self::ToolsSmall | Self::ToolsKeys | Self::ToolsValues => Group::Tools,
         }
+    }
+
+    /// Whether the load takes so long that it runs in the first round only.
+    pub(crate) fn runs_once(self) -> bool {
+        matches!(self, Self::Sustained | Self::Huge)
     }
 
     /// The number of voters in the load's cluster.
     pub(crate) fn members(self) -> usize {
         match self {
             Self::Gigabyte | Self::ManyKeys | Self::Large | Self::Huge | Self::Aged => 1,
+            Self::ToolsKeys | Self::ToolsValues => 1,
             _ => 3,
         }
     }
@@ -169,6 +205,8 @@ impl Load {
         match self {
             Self::Large => 24.0,
             Self::Huge => 45.0,
+            // Three members keep ten minutes of history: 6 million writes of 3 KB, compressed.
+            Self::Sustained => 50.0,
             _ => 8.0,
         }
     }
@@ -176,9 +214,6 @@ impl Load {
     /// A limit that the row has never met reliably, so that missing it is no regression.
     pub(crate) fn goal(self, row: &Row) -> Option<Bound> {
         let goal = match (self, row.metric) {
-            (Self::Pods8Kb, Metric::Rate) => Bound::MinRatio(1.7),
-            (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.5),
-            (Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.7),
             (Self::FixedRate, Metric::P99 | Metric::WatchLag) if row.name == PACED_ROW => {
                 Bound::MaxRatio(0.5)
             }
@@ -192,6 +227,7 @@ impl Load {
                 Bound::MaxRatio(1.0)
             }
             (Self::Readers, _) if row.name == VOTERS_ROW => Bound::MaxRatio(0.333),
+            _ if self.group() == Group::Tools && tools::has_known_gap(&row.name) => TOOLS_BOUND,
             _ => return None,
         };
         Some(goal)
@@ -201,21 +237,37 @@ impl Load {
     pub(crate) fn bound(self, row: &Row) -> Option<Bound> {
         let bound = match (self, row.metric) {
             (_, Metric::CancelledWatchers) => Bound::MaxValue(0.0),
-            // The headline ratios. These limits leave room only for the spread between rounds.
-            (Self::Pods8Kb, Metric::Rate) => Bound::MinRatio(1.4),
-            (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.7),
             _ if self.goal(row).is_some() => return None,
+            _ if self.group() == Group::Tools => TOOLS_BOUND,
+
+            (Self::Pods8Kb | Self::Sustained, Metric::Rate) => Bound::MinRatio(2.0),
+            (Self::Pods8Kb | Self::Sustained, Metric::CpuPerRequest) => Bound::MaxRatio(0.45),
+            (Self::Pods8Kb | Self::FixedRate, Metric::PeakMemory) => Bound::MaxRatio(0.9),
+            (Self::Sustained, Metric::PeakMemory) => Bound::MaxRatio(1.0),
+            (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.6),
+            (Self::Pods100Kb | Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.6),
+            (Self::Pods100Kb, Metric::PeakMemory) => Bound::MaxRatio(0.4),
+            (Self::Small, Metric::Rate) if row.name == LEADER_PUT_ROW => Bound::MinRatio(1.7),
+            (Self::Small, Metric::CpuPerRequest) if row.name == LEADER_PUT_ROW => {
+                Bound::MaxRatio(0.5)
+            }
+            (Self::Small, Metric::PeakMemory) => Bound::MaxRatio(1.3),
+
             (Self::FixedRate, Metric::P99 | Metric::WatchLag) if row.name == COMPACTING_ROW => {
                 Bound::MaxRatio(0.5)
             }
-            (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.4),
             (Self::Pods100Kb, Metric::WatchLag) => Bound::MaxUsualRatio(1.0),
             (Self::Small, Metric::Rate) => Bound::MinRatio(1.3),
-            (Self::Gigabyte, Metric::Time) if row.name == HASH_ROW => Bound::MaxRatio(3.0),
+            (Self::Gigabyte, Metric::Time | Metric::CpuTime) if row.name == HASH_ROW => {
+                Bound::MaxRatio(3.0)
+            }
             (Self::Mixed | Self::Gigabyte | Self::ManyKeys, Metric::Time) => Bound::MaxRatio(1.0),
             (Self::Large, Metric::Slowdown) => Bound::MaxValue(2.0),
             (Self::Large, Metric::Time) if row.name == FIRST_BYTE_ROW => Bound::MaxValue(3.0),
             (Self::Aged, Metric::CpuTime) if row.name == RESUME_ROW => Bound::MaxRatio(1.5),
+            (Self::Aged, Metric::CpuPerRequest | Metric::CpuPerValue) => {
+                Bound::MaxRatio(aged::max_cpu_ratio(&row.name)?)
+            }
             (Self::Aged, Metric::MedianSlowdown) => Bound::MaxValue(3.0),
             (Self::Aged, Metric::CpuOverFreshStore) => Bound::MaxValue(1.5),
             (Self::FanOut, _) if row.name == ADDED_ROW => Bound::MaxRatio(0.5),
@@ -235,7 +287,7 @@ impl fmt::Display for Load {
 }
 
 impl Group {
-    pub(crate) const ALL: [Self; 8] = [
+    pub(crate) const ALL: [Self; 9] = [
         Self::Kubernetes,
         Self::Small,
         Self::Everyday,
@@ -244,13 +296,14 @@ impl Group {
         Self::Aged,
         Self::Readers,
         Self::FanOut,
+        Self::Tools,
     ];
 
     pub(crate) fn loads(self) -> impl Iterator<Item = Load> {
         selected(Selection::value_variants()).into_iter().filter(move |load| load.group() == self)
     }
 
-    /// Whether Balsa is compared with anything. Otherwise it runs alone, and for one round.
+    /// Whether Balsa is compared with anything. Otherwise it runs alone.
     pub(crate) fn has_baseline(self) -> bool {
         self != Self::Huge
     }
@@ -275,6 +328,7 @@ impl Group {
             Self::Aged => "A store with a long history",
             Self::Readers => "Readers at read replicas",
             Self::FanOut => "What read replicas cost the leader",
+            Self::Tools => "Tools and other interfaces",
         }
     }
 
@@ -290,6 +344,10 @@ impl Group {
             Self::Large | Self::Huge | Self::Aged => "one member",
             Self::Readers => "three voters at 50 writes/s, with or without four read replicas",
             Self::FanOut => "three voters at 50 puts/s; etcd has learners in place of replicas",
+            Self::Tools => {
+                "three members for 100 keys, otherwise one; a request is one run of a row's \
+                 commands, and its CPU time includes the tools, except for curl"
+            }
         }
     }
 
@@ -303,6 +361,7 @@ impl Group {
             Self::Aged => "aged-store.svg",
             Self::Readers => "readers.svg",
             Self::FanOut => "fan-out.svg",
+            Self::Tools => "tools.svg",
         }
     }
 
@@ -314,7 +373,7 @@ impl Group {
             Self::Small => &[Rate, CpuPerRequest, P99],
             Self::Everyday => &[Time, CpuTime],
             Self::Large => &[P99, Time],
-            Self::Huge => &[],
+            Self::Huge | Self::Tools => &[],
             Self::Aged => &[CpuTime, CpuOverFreshStore],
             Self::Readers | Self::FanOut => &[CpuPerRequest],
         }
@@ -387,12 +446,22 @@ mod tests {
     }
 
     #[test]
-    fn the_headline_ratios_have_bounds_as_well_as_goals() {
-        for (metric, round) in [(Metric::Rate, [1.3, 1.0]), (Metric::CpuPerRequest, [0.8, 1.0])] {
-            let row = Row::example("pods", metric, &[round]);
-            for limit in [Load::Pods8Kb.bound(&row), Load::Pods8Kb.goal(&row)] {
-                assert!(limit.and_then(|limit| limit.violation(&row)).is_some(), "{row:?}");
-            }
+    fn a_bound_applies_to_the_rows_that_it_names() {
+        for (load, name, metric, ratio, is_allowed) in [
+            (Load::Sustained, "pods", Metric::Rate, 1.9, false),
+            (Load::Sustained, "pods", Metric::PeakMemory, 0.95, true),
+            (Load::Pods8Kb, "pods", Metric::PeakMemory, 0.95, false),
+            (Load::Small, LEADER_PUT_ROW, Metric::Rate, 1.6, false),
+            (Load::Small, "put, at all members", Metric::Rate, 1.6, true),
+            (Load::Aged, "list of keys only, aged", Metric::CpuPerRequest, 1.1, false),
+            (Load::Aged, "list at an old revision, aged", Metric::CpuPerRequest, 2.9, true),
+            (Load::Aged, "HashKV, small values", Metric::CpuPerValue, 3.1, false),
+            (Load::Aged, "list of leases, aged", Metric::CpuPerRequest, 3.1, true),
+            (Load::ToolsKeys, "50 MB, get -w fields", Metric::CpuPerRequest, 1.6, false),
+        ] {
+            let row = Row::example(name, metric, &[[ratio, 1.0]]);
+            let violation = load.bound(&row).and_then(|bound| bound.violation(&row));
+            assert_eq!(violation.is_none(), is_allowed, "{load}: {row:?}");
         }
     }
 
@@ -408,7 +477,8 @@ mod tests {
         let names: Vec<String> = loads.iter().map(Load::to_string).collect();
         assert_eq!(
             names.join(" "),
-            "8kb fixed-rate 100kb small idle mixed 1gb many-keys large huge aged readers fan-out"
+            "8kb fixed-rate 12min 100kb small idle mixed 1gb many-keys large huge aged readers \
+             fan-out tools-small tools-keys tools-values"
         );
     }
 }

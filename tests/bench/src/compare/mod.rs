@@ -2,8 +2,8 @@
 //!
 //! Every figure comes from a program that uses etcd's Go client: `kubebench`, in this crate's
 //! directory, or etcd's `benchmark` and `etcdctl`. Both servers get the same commands, except that
-//! each restores a backup with its own tool. CPU time and memory are read from `/proc`, so a
-//! comparison needs Linux.
+//! each restores a backup with its own tool. The group `tools` is the exception: it compares the
+//! tools themselves. CPU time and memory are read from `/proc`, so a comparison needs Linux.
 //!
 //! ```text
 //! round 1:  etcd, Balsa (8 KB pods)   etcd, Balsa (fixed rate)   ...   etcd, Balsa (8 GB)
@@ -22,9 +22,9 @@
 //! A run starts only on an idle machine. If a load with a fixed rate saturates the machine, the
 //! figures that this distorts are recorded, but not published.
 //!
-//! `loads` names the loads. `steps`, `large` and `aged` define what they do, and `generators` runs
-//! the clients. `results` computes medians and ratios, which `report`, `overview` and `chart` turn
-//! into a page.
+//! `loads` names the loads. `steps`, `large`, `aged` and `tools` define what they do, and
+//! `generators` runs the clients. `results` computes medians and ratios, which `report`, `overview`
+//! and `chart` turn into a page.
 
 mod aged;
 mod chart;
@@ -35,6 +35,7 @@ mod overview;
 mod report;
 mod results;
 mod steps;
+mod tools;
 
 use std::fmt::Display;
 use std::fs;
@@ -64,15 +65,15 @@ const IDLE_TIMEOUT_SECONDS: u32 = 60;
 /// The options of a comparison.
 #[derive(Clone, Debug)]
 pub struct Comparison {
-    /// The path of the server that must meet the bounds.
+    /// The path of the server that must meet the bounds. `kvctl` is beside it.
     pub balsa: PathBuf,
     /// The path of etcd.
     pub etcd: PathBuf,
-    /// The path of an earlier build of Balsa. It takes etcd's place, except beside read replicas.
+    /// The path of an earlier build of Balsa. It takes etcd's place, except in the groups `replicas` and `tools`.
     pub earlier: Option<PathBuf>,
-    /// The path of `bare-server`, which shows what gRPC alone costs.
+    /// The path of `bare-server`, which shows what gRPC alone costs. `embedded-balsa` is beside it.
     pub bare_server: PathBuf,
-    /// The directory with `kubebench`, `benchmark`, `etcdctl` and `etcdutl`.
+    /// The directory with `kubebench`, `benchmark`, `etcdctl`, `etcdutl` and `embedded-etcd`.
     pub clients: PathBuf,
     /// The loads to run.
     pub loads: Vec<Selection>,
@@ -123,7 +124,7 @@ pub enum CompareError {
     /// The data would not fit on the disk.
     #[error(
         "the loads need {needed_gb:.1} GB in {directory}, but {free_gb:.1} GB are free; \
-         use --data-dir, or leave out the loads `large` and `huge`"
+         use --data-dir, or leave out the loads `large`, `huge` and `12min`"
     )]
     NoSpace {
         /// The parent of the data directories.
@@ -183,6 +184,11 @@ pub async fn run(
     if loads.contains(&Load::Small) {
         check_program(&comparison.bare_server)?;
     }
+    if loads.iter().any(|load| load.group() == Group::Tools) {
+        for (_, path) in [BALSA, BASELINE].into_iter().flat_map(|side| comparison.tools(side)) {
+            check_program(&path)?;
+        }
+    }
     let setups = loads.iter().map(|load| comparison.setup(load.group()));
     let setups = setups.collect::<Result<Vec<_>, _>>()?;
     let mut report = comparison.report.as_deref().map(Report::open).transpose()?;
@@ -190,7 +196,7 @@ pub async fn run(
     let mut outcome = Outcome::default();
     for round in 1..=comparison.rounds {
         for (&load, setup) in loads.iter().zip(&setups) {
-            if round > 1 && !load.group().has_baseline() {
+            if round > 1 && load.runs_once() {
                 continue;
             }
 
@@ -237,9 +243,9 @@ impl Comparison {
     }
 
     fn earlier_for(&self, group: Group) -> Option<&Path> {
-        self.earlier
-            .as_deref()
-            .filter(|_| !matches!(group, Group::Huge | Group::Readers | Group::FanOut))
+        self.earlier.as_deref().filter(|_| {
+            !matches!(group, Group::Huge | Group::Readers | Group::FanOut | Group::Tools)
+        })
     }
 
     fn setup(&self, group: Group) -> Result<Setup, CompareError> {
@@ -387,9 +393,8 @@ fn machine() -> String {
     let model = proc_field("/proc/cpuinfo", "model name");
     let model = model.unwrap_or_else(|| std::env::consts::ARCH.to_owned());
 
-    let memory = proc_field("/proc/meminfo", "MemTotal");
-    let kib = memory.and_then(|text| text.trim_end_matches(" kB").parse::<f64>().ok());
-    let memory_gib = kib.unwrap_or_default() / f64::from(1 << 20);
+    let kib = proc_kib("/proc/meminfo", "MemTotal").unwrap_or_default();
+    let memory_gib = kib as f64 / f64::from(1 << 20);
 
     let system = rustix::system::uname();
     let name = system.sysname().to_string_lossy();
@@ -402,6 +407,11 @@ fn proc_field(path: &str, name: &str) -> Option<String> {
     let text = fs::read_to_string(path).ok()?;
     let (_, value) = text.lines().find(|line| line.starts_with(name))?.split_once(':')?;
     Some(value.trim().to_owned())
+}
+
+/// The same for a value in KiB.
+fn proc_kib(path: &str, name: &str) -> Option<u64> {
+    proc_field(path, name)?.trim_end_matches(" kB").parse().ok()
 }
 
 #[cfg(test)]

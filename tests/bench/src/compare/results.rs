@@ -491,13 +491,14 @@ mod tests {
                 &[(Metric::Rate, rate), (Metric::CpuPerRequest, 100.0 / rate)],
                 problems,
             );
+            sample.add(super::super::loads::PACED_ROW, &[(Metric::P99, 1.0)], &[]);
             sample
         };
 
         let mut results = Results::default();
         let setup = Setup::example();
         let problems = ["2 requests failed".to_owned()];
-        results.add_round(Load::FixedRate, &setup, [sample(120.0, &[]), sample(100.0, &problems)]);
+        results.add_round(Load::FixedRate, &setup, [sample(200.0, &[]), sample(100.0, &problems)]);
         assert_eq!(results.failures(), Vec::<String>::new());
         assert_eq!(results.missed_goals().len(), 1);
 
@@ -507,7 +508,8 @@ mod tests {
         results.add_round(Load::Pods8Kb, &earlier, [sample(80.0, &[]), sample(100.0, &[])]);
         let expected = [
             "put: CPU per request (µs) ratio is 1.250, instead of at most 1.15",
-            "put: Requests/s ratio is 1.200, instead of at least 1.4",
+            "put: Requests/s ratio is 1.200, instead of at least 1.6",
+            "put: CPU per request (µs) ratio is 0.833, instead of at most 0.6",
             "Balsa, round 1: put: 2 requests failed",
             "Voters alone, round 1: put: 2 requests failed",
         ];

@@ -7,6 +7,7 @@
 use std::ffi::OsString;
 use std::hint::black_box;
 use std::net::TcpStream;
+use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -15,11 +16,11 @@ use balsa_testkit::process::{Cluster, Options, Process, Spec, cpu_time, joining,
 
 use super::generators::{BenchmarkReport, KubernetesReport, Run, Target, total_cpu};
 use super::loads::{
-    ADDED_ROW, COMPACTING_ROW, Group, HASH_ROW, Load, PACED_ROW, RANGES_ROW, RESTORE_ROW,
-    VOTERS_ROW,
+    ADDED_ROW, COMPACTING_ROW, Group, HASH_ROW, LEADER_PUT_ROW, Load, PACED_ROW, RANGES_ROW,
+    RESTORE_ROW, VOTERS_ROW,
 };
 use super::results::{BALSA, BASELINE, Metric, Sample};
-use super::{CompareError, Comparison};
+use super::{CompareError, Comparison, proc_kib};
 
 /// The timeout for starting a cluster and for finding its leader.
 pub(super) const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -33,6 +34,9 @@ pub(super) const FIXED_RATE: u64 = 300;
 const COMPACTION_INTERVAL_SECONDS: u64 = 300;
 /// The duration of a Kubernetes load.
 const KUBERNETES_SECONDS: u64 = 30;
+/// The duration of the load `12min`. It includes the first compaction that removes anything, which
+/// is the second one, and the work that follows it.
+const SUSTAINED_SECONDS: u64 = 720;
 /// The unmeasured writes before a load at maximum rate. etcd keeps its last 5,000 log entries in
 /// memory, and those of the fill are three times as large as those of the load.
 const WARM_UP_WRITES: u64 = 15_000;
@@ -67,6 +71,9 @@ const FAN_OUT: usize = 8;
 /// The resolution of CPU times. At a small scale, the bare server may need less.
 pub(super) const CPU_TICK: Duration = Duration::from_millis(10);
 
+/// How often the members' memory is sampled. `kubebench` does so equally often.
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
 /// A member has finished its background work once it uses less than `QUIET_CPU` in this time. That
 /// work may pause, or start with a delay.
 const QUIET_TIME: Duration = Duration::from_secs(3);
@@ -85,6 +92,7 @@ pub(crate) async fn run(
     let outcome = match load {
         Load::Pods8Kb => runner.maximum_rate(8, 96),
         Load::FixedRate => runner.fixed_rate(),
+        Load::Sustained => runner.sustained(),
         // More writers do not raise etcd's rate on two cores. They only make its requests time out.
         Load::Pods100Kb => runner.maximum_rate(100, 24),
         Load::Small => runner.small_requests().await,
@@ -97,6 +105,9 @@ pub(crate) async fn run(
         Load::Aged => runner.aged().await,
         Load::Readers => runner.readers().await,
         Load::FanOut => runner.fan_out().await,
+        Load::ToolsSmall => runner.tools_on_small_store(),
+        Load::ToolsKeys => runner.tools_on_large_store("100,000 keys", 100_000, 100),
+        Load::ToolsValues => runner.tools_on_large_store("50 MB", 3125, 16_000),
     };
 
     // The log of a member that crashed explains more than the error of its client.
@@ -146,10 +157,27 @@ impl<'a> Runner<'a> {
     /// The load of Kubernetes in a closed loop. It ends before the first compaction is due.
     fn maximum_rate(&mut self, pod_kb: u64, writers: u32) -> Result<(), CompareError> {
         let name = format!("{pod_kb} KB pods, maximum rate");
-        let flags = format!("--writers={writers} --warm-up={}", self.count(WARM_UP_WRITES));
-        let report = self.kubernetes(pod_kb, &flags)?;
-        self.sample.add(&name, &[(Metric::Rate, report.writes_per_second)], &[]);
-        self.add_kubernetes(&name, &report);
+        self.closed_loop(&name, pod_kb, KUBERNETES_SECONDS, &format!("--writers={writers}"))
+    }
+
+    /// The same with 8 KB pods, for long enough to include Kubernetes' compactions.
+    fn sustained(&mut self) -> Result<(), CompareError> {
+        let interval_ms = self.seconds(COMPACTION_INTERVAL_SECONDS).as_millis();
+        let flags = format!("--writers=96 --compact-interval={interval_ms}ms");
+        self.closed_loop("8 KB pods, 12 minutes", 8, SUSTAINED_SECONDS, &flags)
+    }
+
+    fn closed_loop(
+        &mut self,
+        name: &str,
+        pod_kb: u64,
+        seconds: u64,
+        flags: &str,
+    ) -> Result<(), CompareError> {
+        let flags = format!("{flags} --warm-up={}", self.count(WARM_UP_WRITES));
+        let report = self.kubernetes(pod_kb, seconds, &flags)?;
+        self.sample.add(name, &[(Metric::Rate, report.writes_per_second)], &[]);
+        self.add_kubernetes(name, &report);
         Ok(())
     }
 
@@ -157,7 +185,8 @@ impl<'a> Runner<'a> {
     /// load. That history is then compacted while the load continues.
     fn fixed_rate(&mut self) -> Result<(), CompareError> {
         let history = self.count(FIXED_RATE * COMPACTION_INTERVAL_SECONDS);
-        let report = self.kubernetes(8, &format!("--rate={FIXED_RATE} --history={history}"))?;
+        let flags = format!("--rate={FIXED_RATE} --history={history}");
+        let report = self.kubernetes(8, KUBERNETES_SECONDS, &flags)?;
         self.add_kubernetes(PACED_ROW, &report);
 
         let before = report.before_compaction.expect("--history reports on a compaction");
@@ -183,13 +212,18 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    fn kubernetes(&self, pod_kb: u64, flags: &str) -> Result<KubernetesReport, CompareError> {
+    fn kubernetes(
+        &self,
+        pod_kb: u64,
+        seconds: u64,
+        flags: &str,
+    ) -> Result<KubernetesReport, CompareError> {
         // Pods of every size add up to 160 MB.
         self.target.kubernetes(&format!(
             "--pods={} --pod-bytes={} --duration={}ms {flags}",
             self.count(160_000 / pod_kb),
             pod_kb * 1024,
-            self.seconds(KUBERNETES_SECONDS).as_millis(),
+            self.seconds(seconds).as_millis(),
         ))
     }
 
@@ -237,7 +271,9 @@ impl<'a> Runner<'a> {
 
             for (placement, members) in placements.clone() {
                 self.target.endpoints = leader_first(&mut self.cluster).await?[members].to_vec();
-                let run = self.target.benchmark(&args)?;
+                let (run, peak_bytes) =
+                    with_peak_memory(&self.target.pids, || self.target.benchmark(&args));
+                let run = run?;
 
                 let name = format!("{request}, at {placement}");
                 let figures = [
@@ -247,6 +283,9 @@ impl<'a> Runner<'a> {
                     (Metric::P99, run.report.p99_ms),
                 ];
                 self.sample.add(&name, &figures, &run.report.problems);
+                if name == LEADER_PUT_ROW {
+                    self.sample.add(&name, &[(Metric::PeakMemory, peak_bytes as f64 / 1e6)], &[]);
+                }
             }
         }
 
@@ -661,6 +700,25 @@ async fn leader_first(cluster: &mut Cluster) -> Result<Vec<String>, CompareError
     let mut endpoints = cluster.endpoints();
     endpoints.swap(0, cluster.leader(START_TIMEOUT).await?);
     Ok(endpoints)
+}
+
+/// Does the work, and also returns the most anonymous memory that one of the processes had meanwhile,
+/// in bytes.
+fn with_peak_memory<T: Send>(pids: &[u32], work: impl FnOnce() -> T + Send) -> (T, u64) {
+    thread::scope(|scope| {
+        let work = scope.spawn(work);
+        let mut peak = 0;
+        while !work.is_finished() {
+            thread::sleep(MEMORY_POLL_INTERVAL);
+            peak = pids.iter().filter_map(|pid| anonymous_bytes(*pid)).fold(peak, u64::max);
+        }
+        (work.join().unwrap_or_else(|panic| resume_unwind(panic)), peak)
+    })
+}
+
+/// `None` if the process has exited.
+fn anonymous_bytes(pid: u32) -> Option<u64> {
+    Some(proc_kib(&format!("/proc/{pid}/status"), "RssAnon")? << 10)
 }
 
 /// Does the work while one thread per core spins at the normal priority, as other programs on a

@@ -34,6 +34,7 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("sim", &["node", "raft", "kv-model"]),
     ("testkit", &["etcd-api", "raft", "backup"]),
     ("bench", &["testkit"]),
+    ("embedded", &["node"]),
 ];
 
 /// The packages for threads, sockets, clocks and random numbers.
