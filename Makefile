@@ -23,7 +23,7 @@ else ifneq ($(STORE),memory)
 $(error STORE must be memory or rocksdb)
 endif
 
-# The flags that `make run` passes to `balsa dev`.
+# The flags that `make run` passes to `balsa dev`, and `make bench-engines` to its program.
 ARGS :=
 
 # Where `make install` puts the server. It builds first, unless FROM names a directory with the

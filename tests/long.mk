@@ -9,19 +9,29 @@ QUICK_NODE_SEEDS ?= 40
 NODE_SEEDS ?= 2000
 
 # What `make bench` runs: the number of rounds, the loads (see `kvbench compare --help`), a factor
-# for their sizes, and the program that it compares with etcd.
+# for their sizes, and the program that it compares with etcd. PROFILE=dist selects the binaries
+# that `make dist` has built, whose figures are the published ones.
 ROUNDS ?= 3
 LOADS ?= kubernetes,100kb,small,everyday,large,aged,replicas,tools
 SCALE ?= 1
-BALSA ?= $(TARGET_DIR)/release/balsa
+PROFILE ?= release
+BALSA ?= $(TARGET_DIR)/$(PROFILE)/balsa
 # An earlier build of it, which takes etcd's place. The results are then only printed.
 EARLIER ?=
-# Where it writes the page and the charts, and how the page describes the program. Cargo names a
-# binary's directory after its profile.
+# Where it writes the pages and the charts, and how they describe the program. The commit is the last
+# that changed what is measured, so loads that run before and after a change of the documents have
+# one build. Cargo names a binary's directory after its profile. `make dist` links even a prebuilt
+# RocksDB statically, so there only ROCKSDB_LIB_DIR tells.
 REPORT ?= $(if $(filter 1,$(SCALE)),docs,$(TARGET_DIR)/bench)
-UNCOMMITTED = $(if $(shell git status --porcelain -- crates proto tests/bench Cargo.*), with changes)
-ROCKSDB_BUILD = $(if $(shell ldd $(BALSA) 2>&1 | grep librocksdb),prebuilt RocksDB,RocksDB compiled from source)
-BUILD_NAME ?= commit $(shell git rev-parse --short HEAD)$(UNCOMMITTED), profile $(notdir $(abspath $(dir $(BALSA)))), $(ROCKSDB_BUILD)
+MEASURED := crates proto tests/bench scripts/dist Cargo.*
+UNCOMMITTED = $(if $(shell git status --porcelain -- $(MEASURED)), with changes)
+BUILD_PROFILE = $(notdir $(abspath $(dir $(BALSA))))
+BUILD_COMMAND = $(or $(COMMAND_$(BUILD_PROFILE)),profile $(BUILD_PROFILE))
+COMMAND_release := make build
+COMMAND_dist := make dist
+IS_PREBUILT = $(if $(filter dist,$(BUILD_PROFILE)),$(ROCKSDB_LIB_DIR),$(shell ldd $(BALSA) 2>&1 | grep librocksdb))
+ROCKSDB_BUILD = $(if $(IS_PREBUILT),prebuilt RocksDB,RocksDB compiled from source)
+BUILD_NAME ?= commit $(shell git log -1 --format=%h -- $(MEASURED))$(UNCOMMITTED), $(BUILD_COMMAND), $(ROCKSDB_BUILD)
 
 # What `make faults` runs: these rows, or all fixed ones. With TARGET=balsa it only checks Balsa's
 # bounds, and leaves the page as it is.
@@ -50,7 +60,7 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: test-long bench faults doc-check proto-check sim sim-nodes instructions fuzz compat $(LONG_PARTS:%=long-%)
+.PHONY: test-long bench bench-engines faults doc-check proto-check sim sim-nodes instructions fuzz compat $(LONG_PARTS:%=long-%)
 
 test-long: ## Run all that .ci/run leaves out, for hours; PARTS="compat fuzz" selects parts (docs/testing.md)
 	$(if $(filter-out $(LONG_PARTS),$(PARTS)),$(error PARTS must be among: $(LONG_PARTS)))
@@ -61,9 +71,14 @@ test-long: ## Run all that .ci/run leaves out, for hours; PARTS="compat fuzz" se
 	done; [[ -z $$failed ]] || { echo "Failed:$$failed"; exit 1; }
 
 bench: embedded-clients $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench) ## Compare Balsa with etcd, and update docs/performance.md; LOADS=small runs one group (CONTRIBUTING.md)
+	@[[ -x $(BALSA) ]] || { echo "$(BALSA) does not exist; \`make dist\` builds the binaries of PROFILE=dist."; exit 1; }
 	$(WITH_ROCKSDB) $(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
 		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd --check \
 		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) $(if $(EARLIER),--earlier $(EARLIER),--report $(REPORT))
+
+bench-engines: ## Compare the Raft engine with openraft and d-engine; ARGS="--modes memory" passes flags
+	@scripts/deps engines
+	$(WITH_ROCKSDB) cargo run $(TOOLS) --release --package balsa-engines -- --rounds $(ROUNDS) $(ARGS)
 
 faults: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Compare Balsa with etcd on faulty disks and networks, as root, and update docs/faults.md; ROWS=mtu-leader runs one row
 	@scripts/deps faults

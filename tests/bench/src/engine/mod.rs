@@ -15,6 +15,8 @@ use tokio::task::JoinSet;
 
 /// How long the replicas may take to apply the last writes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time between two checks of the replicas. It must cover a heartbeat of each engine.
+const CATCH_UP_PAUSE: Duration = Duration::from_millis(300);
 
 /// What the clients write.
 pub type Command = [u8; 16];
@@ -82,7 +84,7 @@ pub async fn measure(
     Ok(rate)
 }
 
-async fn check_applied(cluster: &impl Cluster, writes: u64) -> Result<(), BoxError> {
+async fn check_applied(cluster: &impl Cluster, mut writes: u64) -> Result<(), BoxError> {
     let start = Instant::now();
     loop {
         let counts = cluster.counts().await?;
@@ -92,6 +94,10 @@ async fn check_applied(cluster: &impl Cluster, writes: u64) -> Result<(), BoxErr
         if counts.iter().any(|&count| count > writes) || start.elapsed() > CATCH_UP_TIMEOUT {
             return Err(format!("{writes} writes were acknowledged, but {counts:?} applied").into());
         }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+
+        // In some engines, a follower that has fallen behind catches up only with the next write.
+        cluster.write([7; 16]).await?;
+        writes += 1;
+        tokio::time::sleep(CATCH_UP_PAUSE).await;
     }
 }
