@@ -25,7 +25,7 @@ struct Cli {
 enum Command {
     /// Run the same loads of real clients on Balsa and etcd in turn, and show the ratios
     Compare(CompareArgs),
-    /// Write performance.md and its charts again from performance.jsonl, without measuring
+    /// Write the summary, the tables and the charts again from performance.jsonl, without measuring
     Report {
         /// The directory with those files
         directory: PathBuf,
@@ -68,8 +68,8 @@ struct CompareArgs {
     /// How the balsa binary was built, for the report: its commit, profile and RocksDB
     #[arg(long, value_name = "TEXT", default_value = "unknown build")]
     build: String,
-    /// Update performance.md, performance.jsonl and images/ in this directory; loads that do not
-    /// run keep their results
+    /// Update performance.md, performance-tables.md, performance.jsonl and images/ in this
+    /// directory; loads that do not run keep their results
     #[arg(long, value_name = "DIR")]
     report: Option<PathBuf>,
     /// The directory for the nodes' temporary data; must be on a disk, not on tmpfs

@@ -1,35 +1,36 @@
-//! The summary at the top of the page: where Balsa is worse than etcd, the same and better.
+//! The summary at the top of the page: the headline ratios, and then where Balsa is worse than
+//! etcd, the same and better.
 //!
-//! Each load gets one line. A cell counts the figures with its verdict, and names the first few, so
-//! that a load with a hundred rows takes no more room than one with five.
-
-use std::collections::BTreeSet;
+//! In the second table each load gets one line. A cell counts the figures with its verdict, and
+//! names only one, so that a load with a hundred rows takes no more room than one with five.
 
 use super::loads::{ADDED_ROW, BALSA_AND_ETCD, Group, Load};
-use super::results::{CLEAR_FACTOR, Record, Results, Row, Verdict, figure};
+use super::report::APPENDIX_FILE;
+use super::results::{CLEAR_FACTOR, Metric, Record, Results, Row, Verdict, figure};
 
-/// The number of figures that a cell names.
-const NAMED_FIGURES: usize = 3;
+/// The step of the small requests that is among the headlines.
+const SMALL_HEADLINE: &str = "put, at the leader";
 
 /// The Markdown blocks of the summary.
 pub(crate) fn blocks(results: &Results) -> Vec<String> {
-    let mut lines = vec![
-        "| Load | Balsa is worse | About the same | Balsa is better |".to_owned(),
-        "|---|---|---|---|".to_owned(),
-    ];
-    let records = results.records().iter();
-    lines.extend(records.filter(|record| record.sides() == BALSA_AND_ETCD).map(line));
+    let mut blocks = vec!["## Summary".to_owned()];
+    let records = results.records().iter().filter(|record| record.sides() == BALSA_AND_ETCD);
 
-    let rule = format!(
-        "Balsa counts as worse or better in a figure if the two servers differed by more than \
-         {:.0} %, in the same direction, in every round. Each cell counts the figures, and names \
-         those with the largest differences, with Balsa's value divided by etcd's. Figures that are \
-         derived from other figures are not counted.",
-        (CLEAR_FACTOR - 1.0) * 100.0
-    );
-
-    let mut blocks = vec!["## Summary".to_owned(), lines.join("\n"), rule];
+    let headlines: Vec<String> = records.clone().flat_map(headlines).collect();
+    if !headlines.is_empty() {
+        let header = "| Balsa divided by etcd | Rate | CPU time | Peak memory |\n|---|--:|--:|--:|";
+        blocks.push(format!("{header}\n{}", headlines.join("\n")));
+    }
     blocks.extend(origin(results.records()));
+
+    blocks.push(format!(
+        "The next table counts the figures of each load, and names the largest difference in each \
+         direction. Balsa is worse or better if the servers differed by more than {:.0} %, in the \
+         same direction, in every round. Derived figures are not counted.",
+        (CLEAR_FACTOR - 1.0) * 100.0
+    ));
+    let header = "| Load | Balsa is worse | About the same | Balsa is better |\n|---|---|---|---|";
+    blocks.push(records.map(line).fold(header.to_owned(), |table, line| table + "\n" + &line));
     blocks.extend(unmeasured(Group::ALL.into_iter().flat_map(Group::loads), results));
     blocks
 }
@@ -41,6 +42,39 @@ pub(crate) fn unmeasured(loads: impl Iterator<Item = Load>, results: &Results) -
     (!names.is_empty()).then(|| format!("Not measured yet: {}.", names.join(", ")))
 }
 
+/// The lines of the first table: each Kubernetes load as a whole, and small puts at the leader. A
+/// cell is empty if the step has no such figure, as for the rate of a load with a fixed rate.
+fn headlines(record: &Record) -> Vec<String> {
+    let rows: Vec<&Row> = record.published_rows().collect();
+    let is_headline = |step: &&[&Row]| match record.load.group() {
+        Group::Kubernetes => step.iter().any(|row| row.metric == Metric::PeakMemory),
+        Group::Small => step[0].name == SMALL_HEADLINE,
+        _ => false,
+    };
+
+    let line = |step: &[&Row]| {
+        let cells = [Metric::Rate, Metric::CpuPerRequest, Metric::PeakMemory].map(|metric| {
+            let ratio = step.iter().find(|row| row.metric == metric).and_then(|row| row.ratio());
+            ratio.map(|ratio| format!("{:.2}", ratio.median)).unwrap_or_default()
+        });
+        let title = record.load.group().title();
+        format!("| {title}: {}{} | {} |", step[0].name, caveats(record), cells.join(" | "))
+    };
+    rows.chunk_by(|a, b| a.name == b.name).filter(is_headline).map(line).collect()
+}
+
+/// What makes the results of a load less reliable than usual, as a suffix for its name.
+fn caveats(record: &Record) -> String {
+    let mut caveats = String::new();
+    if record.rounds == 1 {
+        caveats += ", one round only";
+    }
+    if record.setup.scale != 1.0 {
+        caveats += &format!(", at {} times the stated sizes", record.setup.scale);
+    }
+    caveats
+}
+
 fn line(record: &Record) -> String {
     let is_derived = |row: &Row| row.metric.is_relative() || row.name == ADDED_ROW;
     let mut rows: Vec<&Row> = record.published_rows().filter(|row| !is_derived(row)).collect();
@@ -50,17 +84,18 @@ fn line(record: &Record) -> String {
 
     let cell = |verdict| {
         let matching: Vec<_> = rows.iter().filter(|row| row.verdict() == verdict).collect();
-        let count = format!("**{} of {}**", matching.len(), rows.len());
-        let named = if verdict == Verdict::Same { 0 } else { NAMED_FIGURES };
-        let names = matching.iter().take(named).map(|row| describe(row, has_one_step));
-        [count].into_iter().chain(names).collect::<Vec<_>>().join("<br>")
+        let count = format!("**{}**", matching.len());
+        match matching.first() {
+            Some(largest) if verdict != Verdict::Same => {
+                format!("{count}<br>{}", describe(largest, has_one_step))
+            }
+            _ => count,
+        }
     };
 
-    let title = record.load.group().title();
-    let anchor = title.to_lowercase().replace(' ', "-");
-    let note = if record.rounds == 1 { ", one round only" } else { "" };
+    let anchor = record.load.group().title().to_lowercase().replace(' ', "-");
     let cells = [Verdict::Worse, Verdict::Same, Verdict::Better].map(cell).join(" | ");
-    format!("| [{title}](#{anchor}): `{}`{note} | {cells} |", record.load)
+    format!("| [`{}`]({APPENDIX_FILE}#{anchor}){} | {cells} |", record.load, caveats(record))
 }
 
 /// A figure's name without its unit, and its ratio.
@@ -73,33 +108,65 @@ fn describe(row: &Row, is_only_step: bool) -> String {
     format!("{step}{metric}{ratio}")
 }
 
-/// Says whether all results come from one build and one machine.
+/// Names the builds and the machines that the results come from.
 fn origin(records: &[Record]) -> Option<String> {
-    let builds: BTreeSet<_> = records.iter().map(|record| &record.setup.build).collect();
-    let machines: BTreeSet<_> = records.iter().map(|record| &record.setup.machine).collect();
-    let (build, machine) = (builds.first()?, machines.first()?);
+    let builds = sources("build", records, |record| &record.setup.build)?;
+    let machines = sources("machine", records, |record| &record.setup.machine)?;
+    Some(format!("{builds} {machines}"))
+}
 
-    let counted = |count: usize, noun: &str| match count {
-        1 => format!("one {noun}"),
-        _ => format!("{count} different {noun}s"),
-    };
-    Some(match (builds.len(), machines.len()) {
-        (1, 1) => format!("All results come from one build ({build}) and one machine ({machine})."),
-        (builds, machines) => format!(
-            "**The results come from {} of Balsa and {}.** Each table names its own.",
-            counted(builds, "build"),
-            counted(machines, "machine"),
-        ),
-    })
+/// A sentence that names each value of a property once. If there are several, each lists its loads.
+fn sources(noun: &str, records: &[Record], property: fn(&Record) -> &String) -> Option<String> {
+    let mut sources: Vec<(&String, Vec<String>)> = Vec::new();
+    for record in records {
+        let load = format!("`{}`", record.load);
+        match sources.iter_mut().find(|(value, _)| *value == property(record)) {
+            Some((_, loads)) => loads.push(load),
+            None => sources.push((property(record), vec![load])),
+        }
+    }
+
+    match sources.as_slice() {
+        [] => None,
+        [(value, _)] => Some(format!("All results come from one {noun} ({value}).")),
+        _ => {
+            let source =
+                |(value, loads): &(_, Vec<String>)| format!("{} ({value})", loads.join(", "));
+            let list = sources.iter().map(source).collect::<Vec<_>>().join("; ");
+            Some(format!("**The results come from {} {noun}s:** {list}.", sources.len()))
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::compare::results::Metric;
 
     #[test]
-    fn a_line_counts_the_verdicts_and_names_the_largest_differences_first() {
+    fn the_headlines_are_whole_kubernetes_loads_and_small_puts_at_the_leader() {
+        let row = |name, metric| Row::example(name, metric, &[[1.0, 4.0], [3.0, 4.0]]);
+        let rows = vec![
+            row("pods", Metric::CpuPerRequest),
+            row("pods", Metric::PeakMemory),
+            row("during a compaction", Metric::P99),
+            row(SMALL_HEADLINE, Metric::Rate),
+        ];
+        let mut record = Record::example(Load::FixedRate, rows);
+        assert_eq!(headlines(&record), ["| A Kubernetes workload: pods |  | 0.50 | 0.50 |"]);
+
+        record.load = Load::Small;
+        record.setup.scale = 0.5;
+        assert_eq!(
+            headlines(&record),
+            ["| Small requests: put, at the leader, at 0.5 times the stated sizes | 0.50 |  |  |"]
+        );
+
+        record.load = Load::Gigabyte;
+        assert!(headlines(&record).is_empty());
+    }
+
+    #[test]
+    fn a_line_counts_the_verdicts_and_names_the_largest_differences() {
         let rows = vec![
             Row::example("pods", Metric::Rate, &[[3.0, 2.0]]),
             Row::example("pods", Metric::P50, &[[1.0, 1.0]]),
@@ -110,21 +177,22 @@ mod tests {
 
         assert_eq!(
             line(&Record::example(Load::Pods8Kb, rows)),
-            "| [A Kubernetes workload](#a-kubernetes-workload): `8kb`, one round only \
-             | **1 of 4**<br>Peak memory (2.00×) | **1 of 4** \
-             | **2 of 4**<br>p99 latency (0.25×)<br>Requests/s (1.50×) |"
+            "| [`8kb`](performance-tables.md#a-kubernetes-workload), one round only \
+             | **1**<br>Peak memory (2.00×) | **1** | **2**<br>p99 latency (0.25×) |"
         );
     }
 
     #[test]
-    fn different_builds_are_pointed_out() {
-        let record =
-            Record::example(Load::Idle, vec![Row::example("a", Metric::Time, &[[1.0; 2]])]);
-        let mut records = [record.clone(), record];
-        assert!(origin(&records).is_some_and(|text| text.starts_with("All results")));
+    fn different_builds_are_named_once_with_their_loads() {
+        let mut records = [Load::Pods8Kb, Load::Idle, Load::Large]
+            .map(|load| Record::example(load, vec![Row::example("a", Metric::Time, &[[1.0; 2]])]));
+        let machine = "All results come from one machine (2 cores).";
+        let builds = "All results come from one build (commit abc).";
+        assert_eq!(origin(&records), Some(format!("{builds} {machine}")));
 
         records[1].setup.build = "commit def".into();
-        let expected = "2 different builds of Balsa and one machine";
-        assert!(origin(&records).is_some_and(|text| text.contains(expected)));
+        let builds =
+            "**The results come from 2 builds:** `8kb`, `large` (commit abc); `idle` (commit def).";
+        assert_eq!(origin(&records), Some(format!("{builds} {machine}")));
     }
 }

@@ -1,16 +1,18 @@
-//! Writes the results as Markdown, and keeps a page with tables and charts up to date.
+//! Writes the results as Markdown, and keeps the pages that show them up to date.
 //!
 //! A report is a directory, such as `docs`:
 //!
 //! ```text
-//! performance.jsonl   the values of every round; one line for each load
-//! performance.md      the summary and the tables, between two markers; the rest is written by hand
-//! images/*.svg        one chart for each group of loads
+//! performance.jsonl        the values of every round; one line for each load
+//! performance.md           the page, with the summary
+//! performance-tables.md    the appendix, with all tables and charts
+//! images/*.svg             one chart for each group of loads
 //! ```
 //!
-//! The tables and charts are generated from the first file. A comparison replaces only the lines of
-//! the loads that it ran, so groups can be measured separately, and the list of the rows that etcd
-//! wins still covers all of them. Figures that the machine limited appear only in the first file.
+//! The charts, and the text between two markers in each page, are generated from the first file.
+//! A comparison replaces only the lines of the loads that it ran, so groups can be measured
+//! separately, and the list of the rows that etcd wins still covers all of them. Figures that the
+//! machine limited appear only in the first file.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -22,12 +24,13 @@ use super::{CompareError, chart, overview};
 
 const RECORDS_FILE: &str = "performance.jsonl";
 const PAGE_FILE: &str = "performance.md";
+pub(super) const APPENDIX_FILE: &str = "performance-tables.md";
 const CHARTS_DIRECTORY: &str = "images";
 
 const BEGIN_MARKER: &str = "<!-- Start of the results. `make bench` writes them. -->";
 const END_MARKER: &str = "<!-- End of the results. -->";
 
-/// A directory with a page, its charts and the results that they show.
+/// A directory with the pages, their charts and the results that they show.
 #[derive(Debug)]
 pub(crate) struct Report {
     directory: PathBuf,
@@ -46,7 +49,7 @@ pub fn summary(results: &Results) -> String {
 }
 
 impl Report {
-    /// Reads the stored results, and checks the page's markers. The directory may be new.
+    /// Reads the stored results, and checks the pages' markers. The directory may be new.
     pub(crate) fn open(directory: &Path) -> Result<Self, CompareError> {
         let charts = directory.join(CHARTS_DIRECTORY);
         fs::create_dir_all(&charts).map_err(|error| CompareError::file(&charts, &error))?;
@@ -62,7 +65,7 @@ impl Report {
         }
 
         let report = Self { directory: directory.to_owned(), results };
-        report.page()?;
+        report.pages()?;
         Ok(report)
     }
 
@@ -85,12 +88,20 @@ impl Report {
             }
         }
 
-        write(&self.directory.join(PAGE_FILE), &self.page()?)
+        self.pages()?.iter().try_for_each(|(file, text)| write(&self.directory.join(file), text))
     }
 
-    /// The page as it is on disk, with the current results between its markers.
-    fn page(&self) -> Result<String, CompareError> {
-        let path = self.directory.join(PAGE_FILE);
+    /// The name of each page, and its text with the current results.
+    fn pages(&self) -> Result<[(&'static str, String); 2], CompareError> {
+        Ok([
+            (PAGE_FILE, self.page(PAGE_FILE, &overview::blocks(&self.results))?),
+            (APPENDIX_FILE, self.page(APPENDIX_FILE, &appendix(&self.results))?),
+        ])
+    }
+
+    /// A page as it is on disk, with these Markdown blocks between its markers.
+    fn page(&self, file: &str, blocks: &[String]) -> Result<String, CompareError> {
+        let path = self.directory.join(file);
         let page = read(&path)?.unwrap_or_else(|| format!("{BEGIN_MARKER}\n{END_MARKER}\n"));
 
         let no_markers = || {
@@ -100,14 +111,14 @@ impl Report {
         let (before, rest) = page.split_once(BEGIN_MARKER).ok_or_else(no_markers)?;
         let (_, after) = rest.split_once(END_MARKER).ok_or_else(no_markers)?;
 
-        let generated = generated_part(&self.results);
+        let generated = blocks.join("\n\n");
         Ok(format!("{before}{BEGIN_MARKER}\n\n{generated}\n\n{END_MARKER}{after}"))
     }
 }
 
-/// The summary, the sections of all groups with their charts, and then the rows that etcd wins.
-fn generated_part(results: &Results) -> String {
-    let mut blocks = overview::blocks(results);
+/// The sections of all groups with their charts, and then the rows that etcd wins.
+fn appendix(results: &Results) -> Vec<String> {
+    let mut blocks = Vec::new();
     for group in Group::ALL {
         let records = results.group(group);
         blocks.extend(section(group, &records));
@@ -130,7 +141,7 @@ fn generated_part(results: &Results) -> String {
         format!("{scope}\n\n{}", table(BALSA_AND_ETCD, &lost))
     });
 
-    blocks.join("\n\n")
+    blocks
 }
 
 fn missed_bounds(results: &Results) -> Vec<String> {
@@ -292,10 +303,10 @@ mod tests {
         results
     }
 
-    /// Updates the report as a new comparison would, and returns its page.
+    /// Updates the report as a new comparison would, and returns its appendix.
     fn update(directory: &Path, results: &Results) -> String {
         Report::open(directory).expect("open report").update(results).expect("update report");
-        fs::read_to_string(directory.join(PAGE_FILE)).expect("read page")
+        fs::read_to_string(directory.join(APPENDIX_FILE)).expect("read appendix")
     }
 
     #[test]
@@ -333,7 +344,7 @@ The clients reported these problems:
         let directory = tempfile::tempdir().expect("create temp dir");
         let directory = directory.path();
         let by_hand = format!("method\n{BEGIN_MARKER}\nstale\n{END_MARKER}\nnotes\n");
-        fs::write(directory.join(PAGE_FILE), by_hand).expect("write page");
+        fs::write(directory.join(APPENDIX_FILE), by_hand).expect("write page");
 
         update(directory, &timed(Load::Large, "first byte", &[[3.0, 1.0]]));
         let page = update(directory, &timed(Load::Gigabyte, "backup", &[[8.0, 4.0]]));
@@ -350,6 +361,18 @@ The clients reported these problems:
         assert!(!page.contains("stale") && !page.contains("8.00"), "{page}");
         assert!(directory.join("images/large-store.svg").exists());
         assert!(!directory.join("images/kubernetes.svg").exists());
+    }
+
+    #[test]
+    fn the_page_has_only_the_summary_and_links_to_the_appendix() {
+        let directory = tempfile::tempdir().expect("create temp dir");
+        let appendix = update(directory.path(), &timed(Load::Large, "first byte", &[[3.0, 1.0]]));
+        let page = fs::read_to_string(directory.path().join(PAGE_FILE)).expect("read page");
+
+        assert!(page.contains("## Summary") && !appendix.contains("## Summary"), "{page}");
+        assert!(page.contains("(performance-tables.md#a-large-store)"), "{page}");
+        assert!(appendix.contains("## A large store\n"), "{appendix}");
+        assert!(!page.contains("| first byte |") && !page.contains(".svg"), "{page}");
     }
 
     #[test]
@@ -375,11 +398,12 @@ The clients reported these problems:
     }
 
     #[test]
-    fn the_published_page_shows_the_published_results() {
+    fn the_published_pages_show_the_published_results() {
         let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
-        let generated = Report::open(&docs).expect("open report").page().expect("generate page");
-        let page = fs::read_to_string(docs.join(PAGE_FILE)).expect("read page");
-        assert!(page == generated, "run `cargo run --bin kvbench -- report docs`");
+        for (file, generated) in Report::open(&docs).expect("open report").pages().expect("pages") {
+            let page = fs::read_to_string(docs.join(file)).expect("read page");
+            assert!(page == generated, "{file}: run `cargo run --bin kvbench -- report docs`");
+        }
     }
 
     #[test]
@@ -412,6 +436,7 @@ The clients reported these problems:
         };
 
         assert!(error(PAGE_FILE).contains(BEGIN_MARKER));
+        assert!(error(APPENDIX_FILE).contains(BEGIN_MARKER));
         assert!(error(RECORDS_FILE).contains("line 1 is invalid"));
     }
 }
