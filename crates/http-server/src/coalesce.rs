@@ -8,20 +8,24 @@
 //! Small writes therefore stay in a buffer even when `h2` flushes. The connection's task sends the
 //! buffer at the end of its next turn (its next poll), after the other ready tasks have added their
 //! responses.
+//!
+//! `h2` also writes each frame of a large response separately, and most clients accept only frames
+//! of 16 KiB. So the buffer grows to hold many frames, as long as the memory budget has room.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 
+use balsa_memory_budget::Permit;
 use balsa_panics::lock;
 use bytes::{Buf as _, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// The maximum number of buffered bytes.
+/// How many bytes a connection may buffer without a permit.
 pub(crate) const BUFFER_BYTES: usize = 16 * 1024;
-/// Larger writes are not buffered, since copying them costs more than it saves.
-const LARGE_WRITE_BYTES: usize = BUFFER_BYTES / 2;
+/// The size of the buffer with a permit. Larger writes are not buffered.
+const LARGE_BUFFER_BYTES: usize = 224 * 1024;
 
 /// A stream with a write buffer. `h2` owns one clone, and the connection's task keeps another to
 /// call [`CoalescingStream::end_turn`].
@@ -32,6 +36,8 @@ pub(crate) struct CoalescingStream<S>(Arc<Mutex<Buffered<S>>>);
 struct Buffered<S> {
     inner: S,
     buffer: BytesMut,
+    /// Reserves the memory for a buffer that has outgrown [`BUFFER_BYTES`].
+    memory: Permit,
     /// Whether the buffer must be sent at the end of the connection's next poll. This is set once
     /// the bytes have been held back for one poll.
     is_due: bool,
@@ -44,8 +50,9 @@ impl<S> Clone for CoalescingStream<S> {
 }
 
 impl<S: AsyncWrite + Unpin> CoalescingStream<S> {
-    pub(crate) fn new(inner: S) -> CoalescingStream<S> {
-        let buffered = Buffered { inner, buffer: BytesMut::new(), is_due: false };
+    /// Creates the stream. `memory` is an empty permit, which grows with the buffer.
+    pub(crate) fn new(inner: S, memory: Permit) -> CoalescingStream<S> {
+        let buffered = Buffered { inner, buffer: BytesMut::new(), memory, is_due: false };
         CoalescingStream(Arc::new(Mutex::new(buffered)))
     }
 
@@ -91,8 +98,27 @@ impl<S: AsyncWrite + Unpin> Buffered<S> {
 
         // Free the memory, so that idle connections hold none.
         self.buffer = BytesMut::new();
+        self.memory.try_resize(0);
         self.is_due = false;
         Poll::Ready(Ok(()))
+    }
+
+    /// Makes room for `length` more bytes in the buffer. Returns whether that was possible.
+    fn reserve(&mut self, length: usize) -> bool {
+        if self.memory.amount() > 0 {
+            return length <= self.buffer.capacity() - self.buffer.len();
+        }
+
+        let total = self.buffer.len() + length;
+        if total <= BUFFER_BYTES {
+            return true;
+        }
+        let may_grow =
+            total <= LARGE_BUFFER_BYTES && self.memory.try_resize(LARGE_BUFFER_BYTES as u64);
+        if may_grow {
+            self.buffer.reserve(LARGE_BUFFER_BYTES - self.buffer.len());
+        }
+        may_grow
     }
 }
 
@@ -123,14 +149,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for CoalescingStream<S> {
         let mut this = lock(&self.0);
         let length: usize = slices.iter().map(|slice| slice.len()).sum();
 
-        let is_large = length > LARGE_WRITE_BYTES;
-        if is_large || this.buffer.len() + length > BUFFER_BYTES {
+        if !this.reserve(length) {
             // Drain without flushing. A successful flush would reset the socket's stall detection,
             // although the client may still not be reading.
             ready!(this.poll_drain(context))?;
-        }
-        if is_large {
-            return Pin::new(&mut this.inner).poll_write_vectored(context, slices);
+            if !this.reserve(length) {
+                return Pin::new(&mut this.inner).poll_write_vectored(context, slices);
+            }
         }
 
         for slice in slices {
@@ -164,6 +189,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::task::{Wake, Waker};
 
+    use balsa_memory_budget::{Limits, Pool};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufWriter, duplex};
 
     use super::*;
@@ -197,6 +223,17 @@ mod tests {
         lock(&stream.0).inner.0.clone()
     }
 
+    fn pool(common: u64) -> Pool {
+        Pool::new(Limits { common, reserve: 0, share: u64::MAX, minimum: 0 })
+    }
+
+    /// An empty permit of a pool that is exhausted.
+    fn no_memory() -> Permit {
+        let pool = pool(1 << 20);
+        std::mem::forget(pool.account().try_acquire(1 << 20).expect("the pool is new"));
+        pool.account().empty_permit()
+    }
+
     /// Counts how often a task was woken.
     #[derive(Default)]
     struct WakeCounter(AtomicUsize);
@@ -212,7 +249,7 @@ mod tests {
         let wakes = Arc::new(WakeCounter::default());
         let waker = Waker::from(wakes.clone());
         let context = &mut Context::from_waker(&waker);
-        let mut stream = CoalescingStream::new(Writes::default());
+        let mut stream = CoalescingStream::new(Writes::default(), no_memory());
 
         for turn in [b"abc", b"def"] {
             for byte in turn {
@@ -232,8 +269,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_large_write_sends_the_buffer_first() -> io::Result<()> {
-        let mut stream = CoalescingStream::new(Writes::default());
-        let large = vec![7; LARGE_WRITE_BYTES + 1];
+        let mut stream = CoalescingStream::new(Writes::default(), no_memory());
+        let large = vec![7; BUFFER_BYTES + 1];
         stream.write_all(b"small").await?;
         stream.write_all(&large).await?;
         assert_eq!(writes(&stream), [b"small".to_vec(), large]);
@@ -246,7 +283,7 @@ mod tests {
         let connection = Arc::new(ClientRegistry::default()).open(None, accounts, None);
         let (mut client, server) = duplex(100);
         client.write_all(&[0; 100]).await.expect("there is room");
-        let mut stream = CoalescingStream::new(Socket::new(server, connection));
+        let mut stream = CoalescingStream::new(Socket::new(server, connection), no_memory());
         stream.write_all(&[0; 100]).await.expect("the bytes are buffered");
 
         let wakes = Arc::new(WakeCounter::default());
@@ -254,7 +291,7 @@ mod tests {
         let context = &mut Context::from_waker(&waker);
         for _turn in 0..10 {
             let _ = Pin::new(&mut stream).poll_read(context, &mut ReadBuf::new(&mut [0; 10]));
-            let large = [0; LARGE_WRITE_BYTES + 1];
+            let large = [0; BUFFER_BYTES + 1];
             assert!(Pin::new(&mut stream).poll_write(context, &large).is_pending());
             stream.end_turn(context).expect("the client is there");
         }
@@ -262,8 +299,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_buffer_has_a_size_limit() -> io::Result<()> {
-        let mut stream = CoalescingStream::new(Writes::default());
+    async fn the_frames_of_a_large_response_are_sent_together_and_charged() -> io::Result<()> {
+        const FRAME_BYTES: usize = 9 + (16 << 10);
+        let account = pool(1 << 20).account();
+        let mut stream = CoalescingStream::new(Writes::default(), account.empty_permit());
+        for _ in 0..30 {
+            stream.write_all(&[1; FRAME_BYTES]).await?;
+            stream.flush().await?;
+            assert_eq!(account.held(), LARGE_BUFFER_BYTES as u64);
+        }
+        stream.shutdown().await?;
+
+        let frames: Vec<_> =
+            writes(&stream).iter().map(|write| write.len() / FRAME_BYTES).collect();
+        assert_eq!(frames, [13, 13, 4]);
+        assert_eq!(account.held(), 0);
+        Ok(())
+    }
+
+    #[tokio::test]
+    async fn the_buffer_stays_small_without_memory() -> io::Result<()> {
+        let mut stream = CoalescingStream::new(Writes::default(), no_memory());
         for _ in 0..100 {
             stream.write_all(&[1; 1000]).await?;
         }
@@ -273,7 +329,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_shutdown_sends_the_buffer() -> io::Result<()> {
-        let mut stream = CoalescingStream::new(Writes::default());
+        let mut stream = CoalescingStream::new(Writes::default(), no_memory());
         stream.write_all(b"bye").await?;
         stream.shutdown().await?;
         assert_eq!(writes(&stream), [b"bye"]);
@@ -283,13 +339,13 @@ mod tests {
     #[tokio::test]
     async fn all_bytes_arrive_in_order_at_a_slow_reader_without_a_shutdown() -> io::Result<()> {
         let (mut reader, writer) = duplex(700);
-        let sizes =
-            [1, 300, LARGE_WRITE_BYTES, LARGE_WRITE_BYTES + 1, 5, BUFFER_BYTES + 3, 0, 4000, 9];
+        let sizes = [1, 300, BUFFER_BYTES, LARGE_BUFFER_BYTES + 1, 5, BUFFER_BYTES + 3, 0, 4000, 9];
         let sent: Vec<u8> = (0..20 * sizes.iter().sum::<usize>()).map(|at| at as u8).collect();
         let expected = sent.clone();
 
         // Like TLS, this stream has a second buffer.
-        let stream = CoalescingStream::new(BufWriter::new(writer));
+        let stream =
+            CoalescingStream::new(BufWriter::new(writer), pool(1 << 20).account().empty_permit());
         let mut writer = stream.clone();
         let writing = async move {
             let mut left = &sent[..];

@@ -67,7 +67,8 @@ pub(crate) async fn serve<S: HttpService>(
     endpoint: Endpoint<S>,
 ) -> Result<(), BoxError> {
     let credit = socket.credit();
-    let output = CoalescingStream::new(socket);
+    let output =
+        CoalescingStream::new(socket, endpoint.connection.accounts.responses.empty_permit());
 
     // One connection can use at most half of the pool for calls. Announce a stream limit that fits
     // in that half, so that the client queues further calls instead of having them rejected.

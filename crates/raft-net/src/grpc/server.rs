@@ -50,6 +50,9 @@ use crate::transport::{PeerError, TransportEvent};
 const OPEN_LANE: &str = "OpenLane";
 /// The maximum size of the head of an HTTP/1 request, in bytes.
 const MAX_HEAD_BYTES: usize = 16 * 1024;
+/// The largest HTTP/2 frame that peers may send. Each frame takes the sender a system call, so the
+/// default of 16 KiB makes large entries expensive.
+const MAX_DATA_FRAME_BYTES: u32 = 256 * 1024;
 
 type Replies = mpsc::Sender<Result<wire::LaneReply, Status>>;
 type ReplyStream = ReceiverStream<Result<wire::LaneReply, Status>>;
@@ -286,6 +289,7 @@ impl PeerPort {
         builder
             .http2()
             .timer(TokioTimer::new())
+            .max_frame_size(MAX_DATA_FRAME_BYTES)
             .initial_stream_window_size(options.window_bytes)
             .initial_connection_window_size(options.window_bytes)
             .keep_alive_interval(Some(options.keepalive_interval))
