@@ -42,6 +42,7 @@ use crate::types::alarm::{Alarm, AlarmRequest};
 use crate::types::ids::LeaseId;
 use crate::types::limits::{CHANGED_ROW_OVERHEAD, COMMIT_BYTES};
 use crate::types::standby::StandbyState;
+use crate::watch::recent::KnownChange;
 
 /// Writes the changes of one batch of commands. Holds the state after the commands applied so far,
 /// whether committed or not.
@@ -79,6 +80,9 @@ pub(crate) struct Writer {
     pub standby: Option<Arc<StandbyState>>,
     /// Counts of the work that this writer has done, for metrics.
     pub activity: Activity,
+    /// All changes that this writer has made, for the watch hub. `None` if nobody watches, or if
+    /// the changes are too large to be kept in memory.
+    pub watched: Option<Vec<KnownChange>>,
     /// The number of changes made by the current command. They belong to the next revision.
     changes: u32,
 }
@@ -121,6 +125,7 @@ impl Writer {
             auth,
             standby: None,
             activity: Activity::default(),
+            watched: None,
             changes: 0,
         }
     }
@@ -173,6 +178,7 @@ impl Writer {
             let source = io::ErrorKind::WouldBlock.into();
             return Err(StorageError::io("commit", "a command that is ahead of the log", source));
         }
+        self.watched = None;
         self.write_totals();
         self.overlay.commit_part(self.store.as_ref())
     }
@@ -286,7 +292,10 @@ impl Writer {
         written: Option<Version>,
         ended: Option<&Version>,
     ) {
-        write_change(&mut self.overlay, at, key, written, ended);
+        let row = write_change(&mut self.overlay, at, key, written, ended);
+        if let Some(watched) = &mut self.watched {
+            watched.push(KnownChange { row, ended: ended.cloned() });
+        }
         self.changes = self.changes.checked_add(1).expect("the sub-revision fits in a u32");
     }
 }
@@ -352,14 +361,14 @@ fn undo(
 }
 
 /// Writes all rows for one put or deletion of a key. `written` is the key's new version, or `None`
-/// for a deletion. `ended` is its previous version, if any.
+/// for a deletion. `ended` is its previous version, if any. Returns the change.
 pub(crate) fn write_change(
     overlay: &mut Overlay,
     at: Change,
     key: Bytes,
     written: Option<Version>,
     ended: Option<&Version>,
-) {
+) -> ChangeRow {
     let id = Bytes::copy_from_slice(&at.encode());
     write_latest(overlay, &key, written.as_ref(), ended);
 
@@ -379,7 +388,9 @@ pub(crate) fn write_change(
 
     overlay.totals.add_change(&key, written.as_ref().map_or(0, Version::value_bytes));
     let previous = ended.map(Version::link);
-    overlay.put(CHANGES, id, ChangeRow { at, key, written, previous, is_marked }.encode());
+    let row = ChangeRow { at, key, written, previous, is_marked };
+    overlay.put(CHANGES, id, row.encode());
+    row
 }
 
 /// Updates a key's row in the `latest` keyspace. `old` is `None` if the key is being created, and

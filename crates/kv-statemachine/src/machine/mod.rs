@@ -206,6 +206,7 @@ impl KvStateMachine {
         let recent = std::mem::take(&mut self.recent);
         let mut writer = self.current.writer(Arc::clone(&self.store), recent);
         writer.commit_bytes = self.commit_bytes;
+        writer.watched = self.reader.watch_hub().has_watchers().then(Vec::new);
         writer.is_ahead = is_ahead;
         planted!(StoresAheadOfLog, writer.is_ahead = false);
         writer
@@ -346,11 +347,11 @@ impl KvStateMachine {
 
         writer.prepare_commit();
         let applied = writer.applied();
+        let changes = writer.watched.take().unwrap_or_default();
         let Writer { overlay, is_ahead, counts, alarms, leases, auth, standby, activity, .. } =
             writer;
 
         let (batch, recent) = overlay.into_batch();
-        let changes = self.reader.watch_hub().offer(&batch);
         if is_ahead {
             self.unsynced.push(applied.position.index, batch);
         } else if is_removing {
@@ -484,6 +485,7 @@ impl RawStateMachine for KvStateMachine {
         // Unsynced commits may be left over if the state machine had stopped on damaged data.
         self.unsynced = UnsyncedCommits::default();
         self.compactions.clear();
+        self.reader.watch_hub().forget_offers();
         (self.applied, self.current) = load(self.store.as_ref(), self.avoids_damage)?;
         self.reader.publish(&self.current, Vec::new());
         Ok(())

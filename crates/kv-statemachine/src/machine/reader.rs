@@ -7,12 +7,12 @@ use balsa_panics::lock;
 
 use crate::exec::measure::may_be_expensive;
 use crate::machine::activity::{Activity, FinishedCompaction};
-use crate::mvcc::rows::ChangeRow;
 use crate::read::view::{KvView, LatestView};
 use crate::state::alarms::Alarms;
 use crate::types::auth::{AuthEvent, AuthStatus};
 use crate::types::request::{KeyRange, Operation};
 use crate::watch::WatchHub;
+use crate::watch::recent::{Commit, KnownChange};
 
 /// Gives other threads views of the store's latest state. Clones read the same store.
 #[derive(Clone)]
@@ -134,13 +134,16 @@ impl KvReader {
         &self.0.watch_hub
     }
 
-    /// Publishes the view after a commit to readers and watchers. `changes` is what
-    /// [`WatchHub::offer`] returned for that commit: the changes that the apply thread may deliver
-    /// to watchers itself.
-    pub(crate) fn publish(&self, view: &KvView, changes: Vec<ChangeRow>) {
+    /// Publishes the view after a commit to readers and watchers. `changes` has either all changes
+    /// of that commit, or none.
+    pub(crate) fn publish(&self, view: &KvView, changes: Vec<KnownChange>) {
         let has_auth_changed = view.auth.status() != self.auth_status();
+        let commit = Commit::new(changes).map(Arc::new);
+        if let Some(commit) = &commit {
+            self.0.watch_hub.offer(commit);
+        }
         self.0.latest.set(view.clone());
-        self.0.watch_hub.committed(view, changes);
+        self.0.watch_hub.committed(view, commit.as_deref());
         if has_auth_changed {
             self.report(AuthEvent::Changed);
         }

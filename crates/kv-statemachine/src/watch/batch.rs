@@ -10,6 +10,7 @@ use balsa_raft_storage::{StateView, StorageError};
 
 use super::index::IntervalTree;
 use super::queue::{UpdateQueue, Watcher, wake};
+use super::recent::KnownChange;
 use super::{Event, EventKind};
 use crate::mvcc::bulk::{VALUE_BATCH_BYTES, find_versions, load_values};
 use crate::mvcc::rows::{ChangeRow, Version, VersionLink};
@@ -190,7 +191,7 @@ impl EventBatch {
     /// watchers are put back.
     pub(crate) fn read(
         plan: &BatchPlan<'_>,
-        changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
+        changes: impl Iterator<Item = Result<impl Into<KnownChange>, StorageError>>,
         watchers: &mut WatcherIndex,
         memory: impl FnMut(&UpdateQueue) -> Permit,
     ) -> Result<EventBatch, StorageError> {
@@ -212,7 +213,7 @@ impl EventBatch {
     fn fill(
         &mut self,
         plan: &BatchPlan<'_>,
-        changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
+        changes: impl Iterator<Item = Result<impl Into<KnownChange>, StorageError>>,
         watchers: &mut WatcherIndex,
         mut memory: impl FnMut(&UpdateQueue) -> Permit,
     ) -> Result<(), StorageError> {
@@ -221,7 +222,7 @@ impl EventBatch {
         let mut pending_bytes = 0;
 
         for change in changes {
-            let change = change?;
+            let KnownChange { row: change, ended } = change?.into();
 
             let is_full = self.examined >= plan.changes || self.bytes >= BATCH_BYTES;
             if change.at.main > revision && is_full {
@@ -237,7 +238,8 @@ impl EventBatch {
                 continue;
             }
 
-            let event = PendingEvent { change, previous: None, watchers: concerned };
+            let mut event = PendingEvent { change, previous: None, watchers: concerned };
+            event.previous = event.wanted_link().and(ended);
             self.bytes += event.bytes();
             pending_bytes += event.bytes();
             pending.push(event);
@@ -261,10 +263,12 @@ impl EventBatch {
         watchers: &mut WatcherIndex,
         memory: &mut impl FnMut(&UpdateQueue) -> Permit,
     ) -> Result<(), StorageError> {
-        let links = events.iter().filter_map(PendingEvent::wanted_link);
-        let mut previous = find_versions(plan.view, links.map(|link| link.written))?;
-        for event in &mut events {
-            event.previous = event.change.previous.and_then(|link| previous.remove(&link.written));
+        let unknown = events.iter_mut().filter(|event| event.previous.is_none());
+        let unknown: Vec<_> =
+            unknown.filter_map(|event| Some((event.wanted_link()?.written, event))).collect();
+        let mut found = find_versions(plan.view, unknown.iter().map(|(written, _)| *written))?;
+        for (written, event) in unknown {
+            event.previous = found.remove(&written);
         }
 
         let versions =
@@ -327,7 +331,7 @@ impl EventBatch {
 /// streams are not affected.
 pub(super) fn deliver(
     plan: &BatchPlan<'_>,
-    changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
+    changes: impl Iterator<Item = Result<impl Into<KnownChange>, StorageError>>,
     watchers: &mut WatcherIndex,
 ) -> Option<EventBatch> {
     let memory = |queue: &UpdateQueue| queue.memory.events.empty_permit();
@@ -391,7 +395,7 @@ impl StreamEvents {
     }
 }
 
-/// An event whose previous version and large values have not been read yet.
+/// An event whose previous version and large values may still have to be read.
 struct PendingEvent {
     change: ChangeRow,
     /// The key's previous version. `None` unless a watcher has requested `prev_kv` and the version

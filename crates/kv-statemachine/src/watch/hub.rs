@@ -16,22 +16,19 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 use balsa_panics::lock;
 use balsa_raft_core::planted;
-use balsa_raft_storage::{Mutation, StateView, StorageError};
-use bytes::Bytes;
+use balsa_raft_storage::StateView;
 
 use super::WatchConfig;
 use super::batch::{BatchPlan, WatcherIndex, deliver};
 use super::catch_up::CatchUp;
+use super::previous::PreviousValues;
 use super::queue::{UpdateQueue, WatchCounters, WatchCounts, Watcher, wake};
-use crate::mvcc::overlay::{Overlay, RowCache};
-use crate::mvcc::rows::{CHANGES, Change, ChangeRow, VALUES, changes};
+use super::recent::{Commit, KnownChange, RecentCommits};
+use crate::mvcc::rows::{Change, ChangeRow, changes};
 use crate::read::view::{KvView, LatestView};
 
 /// The value of [`WatchHub::read_through`] if there are no watchers.
 const NO_WATCHERS: i64 = i64::MAX;
-
-/// The maximum number of bytes that [`WatchHub::offer`] caches.
-const MAX_OFFERED_BYTES: usize = 4 << 20;
 
 /// The most bytes of previous values that the apply thread may read when it delivers a commit
 /// itself. A commit that needs more is left to the hub's thread.
@@ -46,9 +43,7 @@ pub struct WatchHub {
     /// The revision up to which the hub has read all changes, so that older history may be removed.
     /// This is a lock-free copy of [`Inbox::through`], or [`NO_WATCHERS`].
     read_through: AtomicI64,
-    /// The large values of recent commits that [`WatchHub::offer`] has cached, and their total size
-    /// in bytes.
-    offered: Mutex<(Vec<(Bytes, Bytes)>, usize)>,
+    recent: Mutex<RecentCommits>,
     has_ended: AtomicBool,
     /// See [`WatchHub::set_wake`].
     wake: OnceLock<Box<dyn Fn() + Send + Sync>>,
@@ -73,6 +68,7 @@ struct LiveWatchers {
     watchers: WatcherIndex,
     /// Ended watchers that may still be in the index. Each batch removes some of them.
     ended: Vec<Watchers>,
+    previous: PreviousValues,
 }
 
 /// A lazy iterator over watchers. It lets a stream hand all its watchers to the hub in constant
@@ -105,7 +101,7 @@ impl WatchHub {
             catching_up: Mutex::default(),
             inbox: Mutex::default(),
             read_through: AtomicI64::new(NO_WATCHERS),
-            offered: Mutex::default(),
+            recent: Mutex::default(),
             has_ended: AtomicBool::new(false),
             wake: OnceLock::new(),
             wake_catch_up: OnceLock::new(),
@@ -145,7 +141,8 @@ impl WatchHub {
     /// If the state cannot be read, the watchers are handed over to their [history
     /// readers](super::HistoryReader), which report the error to the affected streams.
     pub fn distribute(&self, view: &KvView) -> bool {
-        let LiveWatchers { watchers, ended } = &mut *lock(&self.up_to_date);
+        let live = &mut *lock(&self.up_to_date);
+        let LiveWatchers { watchers, ended, .. } = live;
 
         let (mut through, joining) = {
             let mut inbox = self.inbox();
@@ -173,13 +170,11 @@ impl WatchHub {
         }
 
         if through < view.revision() {
-            let changes =
-                changes(view.view.as_ref(), Change::first_of(through + 1), view.revision());
-            through = self.deliver_next(view, through + 1, changes, watchers);
+            through = self.deliver_next(view, through + 1, live);
         }
 
         self.advance(through);
-        through < view.revision() || !ended.is_empty()
+        through < view.revision() || !live.ended.is_empty()
     }
 
     /// Delivers one batch of older changes to the watchers that are too far behind to join the hub
@@ -203,6 +198,8 @@ impl WatchHub {
     /// Records that the up-to-date watchers have all changes up to `through`, and wakes the streams
     /// that wait for that.
     fn advance(&self, through: i64) {
+        lock(&self.recent).remove_through(through);
+
         let mut inbox = self.inbox();
         inbox.through = inbox.through.max(through);
         self.publish(&inbox);
@@ -281,17 +278,10 @@ impl WatchHub {
         )
     }
 
-    /// Delivers one batch from `changes`, which must yield the view's changes from revision `first`
-    /// on. Returns the last revision of the batch.
-    fn deliver_next(
-        &self,
-        view: &KvView,
-        first: i64,
-        changes: impl Iterator<Item = Result<ChangeRow, StorageError>>,
-        watchers: &mut WatcherIndex,
-    ) -> i64 {
-        let (values, _) = std::mem::take(&mut *lock(&self.offered));
-
+    /// Delivers one batch of the view's changes, from revision `first` on. Returns the last revision
+    /// of the batch.
+    fn deliver_next(&self, view: &KvView, first: i64, live: &mut LiveWatchers) -> i64 {
+        let LiveWatchers { watchers, previous, .. } = live;
         if first < view.first_complete_revision() {
             // A snapshot has replaced the state, and the next changes are no longer stored.
             // `catch_up` ends the watchers that need them, and keeps those that start at a later
@@ -304,11 +294,21 @@ impl WatchHub {
             return view.revision();
         }
 
-        let mut cached = Overlay::new(Arc::clone(&view.view), RowCache::default());
-        for (id, value) in values {
-            cached.put(VALUES, id, value);
-        }
-        let batch = deliver(&self.plan(&cached, first, view.revision()), changes, watchers);
+        let commits = lock(&self.recent).between(first, view.revision());
+        let last = commits.last().map_or(view.revision(), |commit| commit.last);
+        let plan = self.plan(view.view.as_ref(), first, last);
+        let batch = if commits.is_empty() {
+            deliver(&plan, changes(plan.view, Change::first_of(first), last), watchers)
+        } else {
+            let known = commits.iter().flat_map(|commit| &commit.changes);
+            let known = known.skip_while(|change| change.row.at.main < first);
+            let with_previous_value = |mut change: KnownChange| {
+                change.ended.iter_mut().for_each(|ended| previous.take_into(ended));
+                change.row.written.iter().for_each(|written| previous.insert(written));
+                Ok(change)
+            };
+            deliver(&plan, known.cloned().map(with_previous_value), watchers)
+        };
         batch.map_or(view.revision(), |batch| batch.through)
     }
 
@@ -325,61 +325,55 @@ impl WatchHub {
         WatchCounts { streams, watchers: self.inbox().watchers, behind, events, queued_bytes }
     }
 
-    /// Caches a commit's large values in memory for the next [`WatchHub::distribute`], which then
-    /// need not read them from the store. Values that do not fit in the cache are skipped.
-    ///
-    /// If the commit is small enough for the apply thread to deliver it directly, this returns the
-    /// commit's changes. Otherwise the result is empty. Pass the result to [`WatchHub::committed`].
-    pub(crate) fn offer(&self, batch: &[Mutation]) -> Vec<ChangeRow> {
-        if self.read_through() == NO_WATCHERS {
-            return Vec::new();
-        }
-
-        let (values, bytes) = &mut *lock(&self.offered);
-        for mutation in batch {
-            if let Mutation::Put(VALUES, id, value) = mutation
-                && *bytes + value.len() <= MAX_OFFERED_BYTES
-            {
-                *bytes += value.len();
-                values.push((id.clone(), value.clone()));
-            }
-        }
-
-        few_changes(batch, self.config().inline_events).unwrap_or_default()
+    /// Whether the state machine should collect its changes for [`WatchHub::offer`].
+    pub(crate) fn has_watchers(&self) -> bool {
+        self.read_through() != NO_WATCHERS
     }
 
-    /// Notifies the hub of a commit. `view` is the new state. `changes` is what [`WatchHub::offer`]
-    /// returned for the same commit: the changes that this call may deliver without waking the
-    /// hub's thread.
-    pub(crate) fn committed(&self, view: &KvView, changes: Vec<ChangeRow>) {
-        if view.revision() > self.read_through() {
-            self.deliver_inline(view, changes);
+    /// Keeps a commit in memory until it is delivered, if there is room.
+    pub(crate) fn offer(&self, commit: &Arc<Commit>) {
+        lock(&self.recent).push(commit, self.config().live_changes);
+    }
+
+    /// Forgets the offered commits. Call this before publishing an installed snapshot, in which a
+    /// compaction may have removed the versions that they refer to.
+    pub(crate) fn forget_offers(&self) {
+        *lock(&self.recent) = RecentCommits::default();
+    }
+
+    /// Notifies the hub of a new state. If `commit` has led to that state and is small, this call
+    /// may deliver it without waking the hub's thread.
+    pub(crate) fn committed(&self, view: &KvView, commit: Option<&Commit>) {
+        if let Some(commit) = commit.filter(|_| view.revision() > self.read_through()) {
+            self.deliver_inline(view, commit);
         }
         if view.revision() > self.read_through() {
             self.wake();
         }
     }
 
-    /// Delivers the changes of the last commit on the apply thread. Does nothing if the hub is busy
-    /// or too many watchers match, in which case the hub's thread delivers the changes.
-    fn deliver_inline(&self, view: &KvView, changes: Vec<ChangeRow>) {
-        let Some(first) = changes.first().map(|change| change.at) else { return };
+    /// Delivers the last commit on the apply thread. Does nothing if the commit is large, the hub is
+    /// busy or too many watchers match, in which case the hub's thread delivers the changes.
+    fn deliver_inline(&self, view: &KvView, commit: &Commit) {
+        let Commit { changes, first, .. } = commit;
+        if !is_small(changes, self.config().inline_events) {
+            return;
+        }
         let Ok(mut live) = self.up_to_date.try_lock() else { return };
 
         // Deliver inline only if the hub has no backlog and no watcher is joining. A joining
         // watcher is not in the index yet, so it would miss these changes and fall behind again.
         let is_next = {
             let inbox = self.inbox();
-            inbox.joining.is_empty() && first == Change::first_of(inbox.through + 1)
+            inbox.joining.is_empty() && *first == inbox.through + 1
         };
         let limit = self.config().inline_events / changes.len();
-        let is_cheap = |change| live.watchers.visits_at_most(change, limit);
+        let is_cheap = |change: &KnownChange| live.watchers.visits_at_most(&change.row, limit);
         if !is_next || !changes.iter().all(is_cheap) {
             return;
         }
 
-        let changes = changes.into_iter().map(Ok);
-        self.advance(self.deliver_next(view, first.main, changes, &mut live.watchers));
+        self.advance(self.deliver_next(view, *first, &mut live));
     }
 
     /// Runs the callback registered with [`WatchHub::set_wake`].
@@ -463,22 +457,10 @@ impl WatchHub {
     }
 }
 
-/// Decodes the changes of a commit. Returns `None` if there are more than `limit` of them, or if
-/// their previous values are large.
-fn few_changes(batch: &[Mutation], limit: usize) -> Option<Vec<ChangeRow>> {
-    let mut changes = Vec::new();
-    let mut rows = 0;
-    let mut previous_bytes = 0;
-
-    for mutation in batch {
-        let Mutation::Put(CHANGES, id, row) = mutation else { continue };
-        let change = ChangeRow::decode(id, row).ok()?;
-        previous_bytes += change.previous.map_or(0, |previous| previous.value_bytes);
-        rows += change.cost_rows();
-        if rows > limit {
-            return None;
-        }
-        changes.push(change);
-    }
-    (previous_bytes <= MAX_INLINE_PREVIOUS_BYTES).then_some(changes)
+/// Whether changes count as at most `limit` rows, and their previous values are small.
+fn is_small(changes: &[KnownChange], limit: usize) -> bool {
+    let rows = || changes.iter().map(|change| &change.row);
+    let previous_bytes = rows().filter_map(|row| row.previous).map(|link| link.value_bytes);
+    rows().map(ChangeRow::cost_rows).sum::<usize>() <= limit
+        && previous_bytes.sum::<usize>() <= MAX_INLINE_PREVIOUS_BYTES
 }

@@ -12,7 +12,8 @@
 //! A [`WatchStream`] has any number of watchers, and one queue for all their updates.
 //!
 //! - A watcher is **up to date** if it has received all changes that the hub has read. The
-//!   [`WatchHub`] reads each new change once, and finds its watchers in an interval tree.
+//!   [`WatchHub`] gets each new change from the state machine, and finds its watchers in an
+//!   interval tree. If the hub lags, it reads the changes from the history instead.
 //! - A watcher that is new, or has nearly caught up, is **joining**. The hub itself reads the few
 //!   changes that the watcher is missing, so the watcher can join at any write rate.
 //! - A watcher is **far behind** if it is missing too many changes to join. [`WatchHub::catch_up`]
@@ -42,7 +43,9 @@ mod catch_up;
 mod history;
 mod hub;
 mod index;
+mod previous;
 mod queue;
+pub(crate) mod recent;
 mod stream;
 
 use balsa_memory_budget::{Account, Pool};
@@ -63,7 +66,8 @@ pub const REVISION_TOO_LARGE: &str = "the events of one revision exceed";
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WatchConfig {
     /// The batch size of the hub and of a [`HistoryReader`], in changes. A batch that reaches this
-    /// size ends at the next revision boundary.
+    /// size ends at the next revision boundary. At most this many changes wait in memory for the
+    /// hub.
     pub live_changes: usize,
     /// The batch size of [`WatchHub::catch_up`], in changes. A new watcher that is missing more
     /// changes than this counts as far behind, and cannot join the hub directly.

@@ -388,6 +388,48 @@ fn a_large_revision_is_read_once_for_all_streams_that_it_does_not_concern() {
     assert!(rows < 3 * KEYS as u64, "{rows} rows were read");
 }
 
+#[test]
+fn new_events_and_small_previous_values_are_not_read_from_the_store() {
+    let mut node = Node::new();
+    let mut stream = stream(&node);
+    stream.add(1, WatchRequest { prev_kv: true, ..KeyRange::prefix("").into() }).unwrap();
+    let values = [vec![1; 10], vec![2; 500], vec![3; 600], vec![4; 100_000]];
+    for value in &values {
+        node.run(put("a", value.clone()));
+    }
+
+    let before = node.store.seeks();
+    distribute(&node);
+    assert_eq!(node.store.seeks() - before, 0);
+    let Some(WatchUpdate::Events { events, .. }) = poll(&mut stream) else { panic!() };
+    assert!(events.iter().map(|event| &event.kv.value).eq(&values));
+    let previous = events.iter().filter_map(|event| event.prev_kv.as_ref());
+    assert!(previous.eq(events[..3].iter().map(|event| &event.kv)));
+
+    node.run(delete("a"));
+    let before = node.store.seeks();
+    distribute(&node);
+    assert_eq!(node.store.seeks() - before, 1, "only the large previous value is read");
+    let Some(WatchUpdate::Events { events: deleted, .. }) = poll(&mut stream) else { panic!() };
+    assert_eq!(deleted[0].prev_kv.as_ref(), Some(&events[3].kv));
+}
+
+#[test]
+fn changes_that_do_not_fit_in_memory_are_delivered_in_their_place() {
+    let mut node = Node::new();
+    let mut stream = stream(&node);
+    stream.add(1, KeyRange::single("a").into()).unwrap();
+    for puts in [1, 2 * WatchConfig::default().live_changes, 1] {
+        node.run_all((0..puts).map(|_| put("a", "1")));
+    }
+
+    let events = updates(&node, &mut stream).into_iter().flat_map(|update| match update {
+        WatchUpdate::Events { events, .. } => events,
+        other => panic!("{other:?}"),
+    });
+    assert!(events.map(|event| event.kv.mod_revision.0).eq(2..=node.view().revision()));
+}
+
 /// The hub serves all clients, so another thread reads those changes.
 #[test]
 fn the_hub_does_not_read_many_long_keys_for_a_joining_watcher() {
