@@ -674,6 +674,9 @@ fn open_rocksdb(
     let buffer = memory.write_buffer_bytes().min(config.options.write_buffer_bytes as u64);
     config.options.write_buffer_bytes = buffer as usize;
     config.options.fit_to_disk(&*files);
+    // Only a running node resizes them.
+    config.options.sizes_memory_by_data =
+        matches!(used_by, StorePurpose::Node | StorePurpose::Repair);
     // RocksDB gets at most an eighth of the open file limit, to leave the rest for client
     // connections.
     let open_files = u32::try_from(balsa_raft_net::listener::open_files_limit() / 8);

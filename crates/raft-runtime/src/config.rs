@@ -246,8 +246,8 @@ pub struct RaftConfig {
 
     /// The limits on the sizes of messages and of the log.
     ///
-    /// By default the node takes a snapshot every 100,000 entries. On a small disk, it lowers the
-    /// limits on the log's size to fit.
+    /// By default the node takes a snapshot every 100,000 entries, and caches 4 MiB of applied
+    /// entries. On a small disk, it lowers the limits on the log's size to fit.
     pub limits: Limits,
 
     /// The sizes of the queues between the node's workers.
@@ -263,7 +263,11 @@ impl Default for RaftConfig {
             pre_vote: true,
             leader_priority: 0,
             transfer_slow_leader: true,
-            limits: Limits { snapshot_entries: 100_000, ..Limits::default() },
+            limits: Limits {
+                snapshot_entries: 100_000,
+                cached_bytes: 4 << 20,
+                ..Limits::default()
+            },
             driver_limits: DriverLimits::default(),
         }
     }

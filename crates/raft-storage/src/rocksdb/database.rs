@@ -19,7 +19,7 @@ use super::damage::{Damage, name_of};
 use super::directory::Directory;
 use super::long_keys::{self, KeyScan, LongWrites};
 use super::manifest::Manifest;
-use super::memtable_bytes_of;
+use super::memory::memtable_bytes;
 use super::options::{LEVEL_0_FILES, StoreOptions};
 use super::space::CompactionNeeds;
 use crate::error::StorageError;
@@ -48,6 +48,8 @@ pub(super) struct Database {
     pub(super) names: Arc<Vec<String>>,
     pub(super) setup: StoreOptions,
     pub(super) modes: Mutex<Modes>,
+    /// The memtable size of each of the [column families](Database::family_names), in bytes.
+    pub(super) memtable_sizes: Mutex<Vec<u64>>,
     pub(super) damage: Mutex<Damage>,
     /// The last result of [`Database::compaction_needs`].
     pub(super) compaction_needs: Mutex<Option<Arc<CompactionNeeds>>>,
@@ -113,8 +115,10 @@ impl Database {
         names: &Arc<Vec<String>>,
         setup: &StoreOptions,
     ) -> Database {
+        let memtable_sizes = family_names(names).map(|name| setup.initial_memtable_size(name));
         Database {
             rocks,
+            memtable_sizes: Mutex::new(memtable_sizes.collect()),
             names: names.clone(),
             setup: setup.clone(),
             modes: Mutex::new(Modes::new(family_names(names), setup)),
@@ -262,7 +266,8 @@ impl Database {
     pub(super) fn commit(self: &Arc<Self>, batch: Vec<Mutation>) -> Result<(), StorageError> {
         let families: Vec<_> =
             (0..self.names.len()).map(|at| self.family(Keyspace(at as u8))).collect();
-        let mut writes = WriteBatch::with_capacity_bytes(memtable_bytes_of(&batch) as usize);
+        let bytes: u64 = batch.iter().map(memtable_bytes).sum();
+        let mut writes = WriteBatch::with_capacity_bytes(bytes as usize);
         let mut long_writes = LongWrites::default();
         for mutation in batch {
             let (Mutation::Put(keyspace, ..) | Mutation::Delete(keyspace, _)) = &mutation;

@@ -26,6 +26,8 @@
 //! with a mark that the install is unfinished. If the snapshot came from an
 //! [in-memory](crate::memory) state, its records are written to a new database.
 //!
+//! **The cache and the memtables** can grow with the data; see the `memory` module.
+//!
 //! **Long keys** are split into several rows, so that they slow down no other keys; see the
 //! `long_keys` module.
 //!
@@ -55,6 +57,7 @@ mod install;
 pub mod log;
 mod long_keys;
 mod manifest;
+mod memory;
 mod options;
 mod pointer;
 mod space;
@@ -150,9 +153,9 @@ struct Writer {
     pointer: Pointer,
     /// The state that was last pinned for a checkpoint, unless that checkpoint has been dropped.
     pin: Weak<PinnedState>,
-    /// An upper bound on the memtable memory that commits have used since the last checkpoint was
-    /// pinned, in bytes. The checkpoint must be captured before a memtable fills up and is flushed.
-    bytes_since_pin: u64,
+    /// An upper bound on the fraction of a memtable that commits have filled while the pinned state
+    /// was waiting for its capture. It must be captured before a memtable is flushed.
+    share_since_pin: f64,
     /// The number of deletes in [`RocksOptions::scanned_keyspaces`] since the memtables were last
     /// flushed to get rid of tombstones.
     tombstones: usize,
@@ -267,7 +270,7 @@ impl RocksState {
                 damage: None,
                 pointer,
                 pin,
-                bytes_since_pin: 0,
+                share_since_pin: 0.0,
                 tombstones: 0,
                 is_purge_due: false,
                 is_compacting: false,
@@ -316,12 +319,16 @@ impl RocksState {
         };
         writer.tombstones += batch.iter().filter(is_tombstone).count();
 
-        writer.bytes_since_pin = writer.bytes_since_pin.saturating_add(memtable_bytes_of(&batch));
-        if writer.bytes_since_pin > self.setup.bytes_before_flush() {
-            writer.capture_pin();
+        let database = self.database();
+        if writer.has_pin() {
+            writer.share_since_pin += database.memtable_share(&batch);
+            // Half a memtable allows for RocksDB's own overhead.
+            if writer.share_since_pin > 0.5 {
+                writer.capture_pin();
+            }
         }
 
-        self.database().commit(batch)
+        database.commit(batch)
     }
 
     /// Starts a flush if the memtables hold too many tombstones, or if
@@ -436,6 +443,11 @@ impl Writer {
         self.damage = error.damage();
     }
 
+    /// Whether a checkpoint may be waiting for its capture.
+    fn has_pin(&self) -> bool {
+        self.pin.strong_count() > 0
+    }
+
     /// Captures the files of a pending checkpoint. Call this before any flush, which would
     /// otherwise add later commits to the checkpoint.
     fn capture_pin(&mut self) {
@@ -499,7 +511,7 @@ impl StateStore for RocksState {
         }
 
         writer.pin = Arc::downgrade(&pin);
-        writer.bytes_since_pin = 0;
+        writer.share_since_pin = 0.0;
 
         let names = self.names.clone();
         let setup = self.setup.clone();
@@ -625,12 +637,17 @@ impl StateStore for RocksState {
         // snapshot is released, which never happens in an idle store.
         drop(self.view());
 
-        // Retry a postponed purge of tombstones, which would otherwise wait for the next commit.
         let Ok(mut writer) = self.writer.try_lock() else { return Ok(()) };
-        if writer.failed || !writer.is_purge_due {
+        if writer.failed {
             return Ok(());
         }
-        self.flush_tombstones(&mut writer).inspect_err(|error| writer.fail(error))
+
+        // Retry a postponed purge of tombstones, which would otherwise wait for the next commit.
+        if writer.is_purge_due {
+            self.flush_tombstones(&mut writer).inspect_err(|error| writer.fail(error))?;
+        }
+
+        if writer.has_pin() { Ok(()) } else { self.database().fit_memory_to_data() }
     }
 
     fn bytes_in_use(&self, live: &[(Keyspace, u64)]) -> Result<u64, StorageError> {
@@ -736,13 +753,4 @@ fn remove_all_but(root: &Path, database: u64) -> Result<(), StorageError> {
         }
     }
     Ok(())
-}
-
-/// An upper bound on the memtable memory that a batch needs, in bytes.
-fn memtable_bytes_of(batch: &[Mutation]) -> u64 {
-    let size = |mutation: &Mutation| match mutation {
-        Mutation::Put(_, key, value) => long_keys::stored_bytes(key) + value.len() as u64,
-        Mutation::Delete(_, key) => long_keys::stored_bytes(key),
-    };
-    batch.iter().map(size).sum()
 }

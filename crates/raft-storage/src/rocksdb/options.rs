@@ -6,7 +6,9 @@ use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, DBCompressionType, LogLevel, Options,
 };
 
+use super::database::TAILS_FAMILY;
 use super::long_keys::{HEAD_BYTES, SEGMENT_BYTES};
+use super::memory::MemorySizes;
 use crate::error::StorageError;
 use crate::files::{Files, scaled};
 use crate::state_store::{DamageObserver, STATE_OPEN_FILES};
@@ -21,6 +23,12 @@ pub struct RocksOptions {
     /// The memtable size of each keyspace, in bytes. When one memtable is full, all keyspaces are
     /// flushed. If flushes lag, a keyspace can have up to four memtables.
     pub write_buffer_bytes: usize,
+    /// Whether the block cache and the memtables start small, and grow with the data up to the two
+    /// sizes above. They are resized whenever
+    /// [`keep_compactions_within`](crate::StateStore::keep_compactions_within) is called, and grow
+    /// fastest with the [keyspaces that have point lookups](RocksOptions::bloom_filter_keyspaces).
+    /// The sizes of files and levels always follow from [`RocksOptions::write_buffer_bytes`].
+    pub sizes_memory_by_data: bool,
     /// The number of flush and compaction threads, at least 2.
     pub background_jobs: u32,
     /// The maximum number of open files.
@@ -51,6 +59,7 @@ impl Default for RocksOptions {
         RocksOptions {
             block_cache_bytes: 256 * 1024 * 1024,
             write_buffer_bytes,
+            sizes_memory_by_data: false,
             background_jobs: 2,
             max_open_files: STATE_OPEN_FILES as u32,
             bloom_filter_keyspaces: Vec::new(),
@@ -183,7 +192,7 @@ pub(super) struct StoreOptions {
 
 impl StoreOptions {
     pub(super) fn new(options: RocksOptions) -> StoreOptions {
-        let cache = Cache::new_lru_cache(options.block_cache_bytes);
+        let cache = Cache::new_lru_cache(MemorySizes::new(&options, 0, 0).cache as usize);
         StoreOptions { options, cache, damage_observer: Arc::default() }
     }
 
@@ -194,10 +203,23 @@ impl StoreOptions {
         StoreOptions { options, ..self.clone() }
     }
 
-    /// How many bytes can be committed to a keyspace before RocksDB may flush its memtable: half
-    /// the memtable size, to allow for per-row overhead.
-    pub(super) fn bytes_before_flush(&self) -> u64 {
-        self.memtable_size() / 2
+    /// See [`MemorySizes::new`].
+    pub(super) fn memory_sizes(&self, total_bytes: u64, looked_up_bytes: u64) -> MemorySizes {
+        MemorySizes::new(&self.options, total_bytes, looked_up_bytes)
+    }
+
+    /// The memtable size with which a column family is opened, in bytes.
+    pub(super) fn initial_memtable_size(&self, name: &str) -> u64 {
+        self.memory_sizes(0, 0).memtable(self.is_appended(name))
+    }
+
+    pub(super) fn resize_cache(&self, bytes: u64) {
+        self.cache.clone().set_capacity(bytes as usize);
+    }
+
+    /// See [`RocksOptions::bloom_filter_keyspaces`].
+    pub(super) fn has_bloom_filter(&self, name: &str) -> bool {
+        self.options.bloom_filter_keyspaces.iter().any(|filtered| filtered == name)
     }
 
     /// See [`RocksOptions::scanned_keyspaces`].
@@ -210,7 +232,7 @@ impl StoreOptions {
         self.options.appended_keyspaces.iter().any(|appended| appended == name)
     }
 
-    /// The size of a memtable, in bytes.
+    /// The largest size of a memtable, in bytes.
     pub(super) fn memtable_size(&self) -> u64 {
         self.options.write_buffer_bytes as u64
     }
@@ -274,12 +296,12 @@ impl StoreOptions {
     pub(super) fn keyspace(&self, name: &str) -> Options {
         let mut table = self.table(INDEX_PARTITION_BYTES);
         table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-        if self.options.bloom_filter_keyspaces.iter().any(|filtered| filtered == name) {
+        if self.has_bloom_filter(name) {
             table.set_bloom_filter(FILTER_BITS, false);
             table.set_whole_key_filtering(true);
         }
 
-        let mut options = self.family(&table, self.is_scanned(name));
+        let mut options = self.family(name, &table, self.is_scanned(name));
         if self.is_appended(name) {
             return options.get_options_from_string(APPENDED).expect("the options are valid");
         }
@@ -296,7 +318,7 @@ impl StoreOptions {
         let mut table = self.table(16 * SEGMENT_BYTES);
         table.set_block_size(4 * SEGMENT_BYTES);
         table.set_pin_top_level_index_and_filter(false);
-        self.family(&table, true)
+        self.family(TAILS_FAMILY, &table, true)
     }
 
     /// The options for the format of SST files.
@@ -313,13 +335,13 @@ impl StoreOptions {
         table
     }
 
-    fn family(&self, table: &BlockBasedOptions, is_scanned: bool) -> Options {
+    fn family(&self, name: &str, table: &BlockBasedOptions, is_scanned: bool) -> Options {
         let mut options = Options::default()
             .get_options_from_string(format!("{BOUNDED_INDEX};{UNCACHE}"))
             .expect("the options are valid");
         options.set_block_based_table_factory(table);
         options.set_compression_type(DBCompressionType::Lz4);
-        options.set_write_buffer_size(self.options.write_buffer_bytes);
+        options.set_write_buffer_size(self.initial_memtable_size(name) as usize);
         options.set_max_write_buffer_number(MAX_MEMTABLES);
         options.set_level_zero_file_num_compaction_trigger(LEVEL_0_FILES.into());
         options.set_target_file_size_base(self.memtable_size());

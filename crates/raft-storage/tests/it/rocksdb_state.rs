@@ -14,7 +14,7 @@ use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::testing::SimFiles;
 use balsa_raft_storage::testing::conformance::{StateFixture, state_store, state_store_with_seeds};
 use balsa_raft_storage::{
-    Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError,
+    Checkpoint, Keyspace, Mutation, Order, SnapshotStore, StateStore, StateView, StorageError,
 };
 use balsa_testkit::wait::until_blocking;
 use bytes::Bytes;
@@ -130,6 +130,46 @@ fn a_checkpoint_does_not_include_later_commits() {
     let root = directory.path().join("state");
     drop(store.checkpoint().unwrap());
     assert_eq!(list(&root), ["current", "db-0000000000000001", "identity", "lock"]);
+}
+
+#[test]
+fn memtables_start_small_and_grow_with_the_data() {
+    const MIB: usize = 1 << 20;
+    let directory = temp_dir();
+    let mut config = RocksConfig::new(NodeId(1), 7, 42);
+    config.options.sizes_memory_by_data = true;
+    config.options.bloom_filter_keyspaces = vec!["one".to_owned()];
+    let store = RocksState::open(&directory.path().join("state"), &KEYSPACES, config).unwrap();
+    let value = random_bytes(MIB / 8);
+    let mut number = 0u64;
+    let mut write = |bytes: usize| {
+        for _ in 0..bytes / value.len() {
+            number += 1;
+            let key = Bytes::copy_from_slice(&number.to_be_bytes());
+            store.commit(vec![Mutation::Put(Keyspace(0), key, value.clone())]).unwrap();
+        }
+        number
+    };
+    let snapshots = snapshots(directory.path());
+    let rows_in = |checkpoint: Box<dyn Checkpoint>| {
+        let mut sink = snapshots.create().unwrap();
+        let view = checkpoint.write(&mut *sink).unwrap();
+        view.scan(Keyspace(0), b"", None, Order::Ascending).count() as u64
+    };
+    let is_durable = |number: u64| store.durable_get(Keyspace(0), &number.to_be_bytes()).unwrap();
+
+    let pinned_rows = write(MIB);
+    let pinned = store.checkpoint().unwrap();
+    write(6 * MIB);
+    until_blocking("a small memtable is flushed", || is_durable(pinned_rows + 1).is_some());
+    assert_eq!(rows_in(pinned), pinned_rows);
+
+    let flushed_rows = write(70 * MIB);
+    store.flush().unwrap();
+    store.keep_compactions_within(u64::MAX).unwrap();
+    write(10 * MIB);
+    assert!(store.space_needs().flush_bytes >= 10 * MIB as u64);
+    assert_eq!(is_durable(flushed_rows + 1), None);
 }
 
 #[test]
