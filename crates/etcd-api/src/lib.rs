@@ -75,6 +75,7 @@
 mod access;
 mod admission;
 mod auth;
+mod chunks;
 mod condition;
 mod config;
 mod convert;

@@ -14,7 +14,7 @@ use std::task::{Context, Poll, ready};
 
 use axum::body::Body;
 use balsa_http_server::offload::{self, let_others_run};
-use balsa_http_server::{BLOCKING_BYTES, BodyReader, encode_protobuf};
+use balsa_http_server::{BLOCKING_BYTES, BodyReader, Call, encode_protobuf};
 use balsa_kv_service::server::SMALL_BYTES;
 use balsa_kv_statemachine::MAX_TXN_DEPTH;
 use balsa_panics::lock;
@@ -28,6 +28,7 @@ use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_f
 use tonic::codegen::BoxStream;
 use tonic::{Response, Status};
 
+use crate::chunks::Chunks;
 use crate::metrics::ClientBytes;
 use crate::status;
 
@@ -315,11 +316,17 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
 /// tonic would keep a buffer as large as the largest message for as long as the stream is open. To
 /// avoid that, tonic is given an empty stream, and [`take_stream`] later replaces the response's
 /// body with the real one.
+///
+/// `put` encodes a message.
 pub(crate) fn stream_response<M: Message + 'static>(
+    call: Arc<Call>,
     messages: impl Stream<Item = Result<M, Status>> + Send + 'static,
+    put: fn(&mut Chunks, M),
 ) -> Response<BoxStream<M>> {
-    let body = MessageStreamBody { messages: Some(messages.boxed()), status: None };
-    with_body(stream::empty().boxed(), tonic::body::Body::new(body))
+    // The gateway expects whole messages.
+    let put = if call.is_json() { Chunks::put_message } else { put };
+    let batches = MessageBatches { messages: Some(messages.boxed()), put, error: None };
+    with_body(stream::empty().boxed(), call, batches.boxed())
 }
 
 /// Responds with a single message that is sent in several pieces. `parts` must yield the encoded
@@ -328,13 +335,15 @@ pub(crate) fn stream_response<M: Message + 'static>(
 /// If `parts` yields an error, the call ends in the middle of the message. A client cannot mistake
 /// that for a complete response.
 pub(crate) fn response_in_parts<M: Default>(
-    parts: impl Stream<Item = Result<Bytes, Status>> + Send + 'static,
+    call: Arc<Call>,
+    parts: impl Stream<Item = Result<Chunks, Status>> + Send + 'static,
 ) -> Response<M> {
-    let body = PartsBody(Some(parts.boxed()));
-    with_body(M::default(), tonic::body::Body::new(body))
+    with_body(M::default(), call, parts.boxed())
 }
 
-fn with_body<T>(placeholder: T, body: tonic::body::Body) -> Response<T> {
+fn with_body<T>(placeholder: T, call: Arc<Call>, parts: BoxStream<Chunks>) -> Response<T> {
+    let body = PartsBody { call, current: Chunks::default(), parts: Some(parts) };
+    let body = tonic::body::Body::new(body);
     let mut response = Response::new(placeholder);
     response.extensions_mut().insert(StreamBody(Arc::new(Mutex::new(body))));
     response
@@ -351,50 +360,50 @@ pub(crate) fn take_stream(response: &mut http::Response<tonic::body::Body>) {
 #[derive(Clone)]
 struct StreamBody(Arc<Mutex<tonic::body::Body>>);
 
-struct MessageStreamBody<M> {
+/// Encodes the messages of a stream, and joins those that are ready at the same time.
+struct MessageBatches<M> {
     /// The messages to send, or `None` once the stream has ended.
     messages: Option<BoxStream<M>>,
-    /// The final status of the stream, kept until it is sent in the trailers.
-    status: Option<Status>,
+    put: fn(&mut Chunks, M),
+    /// The error that has ended the stream, kept until the messages before it are sent.
+    error: Option<Status>,
 }
 
-impl<M: Message> http_body::Body for MessageStreamBody<M> {
-    type Data = Bytes;
-    type Error = Status;
+impl<M: Message> Stream for MessageBatches<M> {
+    type Item = Result<Chunks, Status>;
 
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let mut batch = BytesMut::new();
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        let mut batch = Chunks::default();
         while batch.len() < BATCH_BYTES
             && let Some(messages) = &mut self.messages
             && let Poll::Ready(next) = messages.poll_next_unpin(context)
         {
-            let status = match next {
-                Some(Ok(message)) => encode(message, &mut batch).err(),
-                Some(Err(status)) => Some(status),
-                None => Some(Status::ok("")),
-            };
-            if status.is_some() {
-                self.messages = None;
-                self.status = status;
+            match next.map(|message| encode(message?, self.put, &mut batch)) {
+                Some(Ok(())) => {}
+                end => {
+                    self.messages = None;
+                    self.error = end.and_then(Result::err);
+                }
             }
         }
 
-        if !batch.is_empty() {
-            return Poll::Ready(Some(Ok(Frame::data(batch.freeze()))));
+        if batch.len() > 0 {
+            return Poll::Ready(Some(Ok(batch)));
         }
         if self.messages.is_some() {
             return Poll::Pending;
         }
-
-        Poll::Ready(self.status.take().map(trailers))
+        Poll::Ready(self.error.take().map(Err))
     }
 }
 
-/// The body of a [`response_in_parts`]. It holds `None` once the stream of parts has ended.
-struct PartsBody(Option<BoxStream<Bytes>>);
+/// A response body that sends its parts chunk by chunk, and then the status.
+struct PartsBody {
+    call: Arc<Call>,
+    current: Chunks,
+    /// The parts after the current one, or `None` once the status has been sent.
+    parts: Option<BoxStream<Chunks>>,
+}
 
 impl http_body::Body for PartsBody {
     type Data = Bytes;
@@ -404,13 +413,19 @@ impl http_body::Body for PartsBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Some(parts) = &mut self.0 else { return Poll::Ready(None) };
-        let status = match ready!(parts.poll_next_unpin(context)) {
-            Some(Ok(part)) => return Poll::Ready(Some(Ok(Frame::data(part)))),
-            Some(Err(status)) => status,
-            None => Status::ok(""),
+        let this = &mut *self;
+        let status = loop {
+            if let Some(chunk) = this.current.next(&this.call) {
+                return Poll::Ready(Some(Ok(Frame::data(chunk))));
+            }
+            let Some(parts) = &mut this.parts else { return Poll::Ready(None) };
+            match ready!(parts.poll_next_unpin(context)) {
+                Some(Ok(part)) => this.current = part,
+                Some(Err(status)) => break status,
+                None => break Status::ok(""),
+            }
         };
-        self.0 = None;
+        this.parts = None;
         Poll::Ready(Some(trailers(status)))
     }
 }
@@ -421,15 +436,10 @@ fn trailers(status: Status) -> Result<Frame<Bytes>, Status> {
     Ok(Frame::trailers(trailers))
 }
 
-fn encode(message: impl Message, out: &mut BytesMut) -> Result<(), Status> {
+fn encode<M: Message>(message: M, put: fn(&mut Chunks, M), out: &mut Chunks) -> Result<(), Status> {
     let bytes = message.encoded_len();
-    let length = i32::try_from(bytes).map_err(|_| status::too_large_for_grpc())?;
-    encode_protobuf(bytes, move || {
-        out.reserve(PREFIX_BYTES + bytes);
-        out.put_u8(0);
-        out.put_i32(length);
-        message.encode_raw(out);
-    });
+    out.put_prefix(i32::try_from(bytes).map_err(|_| status::too_large_for_grpc())?);
+    encode_protobuf(bytes, move || put(out, message));
     Ok(())
 }
 
@@ -437,7 +447,6 @@ fn encode(message: impl Message, out: &mut BytesMut) -> Result<(), Status> {
 mod tests {
     use std::time::Duration;
 
-    use balsa_http_server::Call;
     use balsa_kv_service::MemoryLimit;
     use balsa_kv_service::server::Pools;
     use balsa_proto::etcdserverpb::request_op::Request;

@@ -384,6 +384,11 @@ impl Call {
         self.state().response.iter().map(Permit::amount).sum()
     }
 
+    /// Takes those permits back, for a response whose memory must outlast its next chunk.
+    pub fn take_held(&self) -> Vec<Permit> {
+        std::mem::take(&mut self.state().response)
+    }
+
     /// Wraps the next bytes of the response in a [`Chunk`]. The chunk takes over the permits that
     /// were passed to [`Call::hold`].
     ///

@@ -9,6 +9,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::{Context, LearnerPolicy, consistency, list, range_stream};
+use crate::chunks::Chunks;
 use crate::messages::stream_response;
 use crate::metrics::KvMethod;
 use crate::{convert, status};
@@ -59,7 +60,9 @@ impl Kv for KvHandler {
         request: Request<wire::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        range_stream::start(context, request.into_inner()).map(stream_response)
+        let call = Arc::clone(&context.call);
+        let responses = range_stream::start(context, request.into_inner())?;
+        Ok(stream_response(call, responses, Chunks::put_message))
     }
 
     async fn put(

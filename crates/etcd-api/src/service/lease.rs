@@ -13,6 +13,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::{CallContext, Context, LearnerPolicy, StreamEnd};
+use crate::chunks::Chunks;
 use crate::messages::stream_response;
 use crate::status;
 
@@ -70,6 +71,7 @@ impl Lease for LeaseHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
 
         let memory = context.call.connection.accounts.calls.empty_permit();
+        let call = Arc::clone(&context.call);
         let keep_alive = KeepAlive {
             memory,
             end: context.end_of_stream(request.metadata()),
@@ -83,7 +85,7 @@ impl Lease for LeaseHandler {
             let batch = keep_alive.next().await?;
             Ok::<_, Status>(batch.map(|batch| (stream::iter(batch).map(Ok), keep_alive)))
         });
-        Ok(stream_response(batches.try_flatten()))
+        Ok(stream_response(call, batches.try_flatten(), Chunks::put_message))
     }
 
     async fn lease_time_to_live(

@@ -12,18 +12,20 @@
 //! The connection asks for the next part only after it has written the previous part. If memory is
 //! plentiful, the next part is read from the store in the meantime.
 
+use std::sync::Arc;
+
 use balsa_kv_service::server::{ListReader, MeteredResponse};
 use balsa_kv_service::{Consistency, Error};
 use balsa_kv_statemachine::{KeyValue, RangeRequest};
 use balsa_proto::etcdserverpb::RangeResponse;
-use bytes::{BufMut as _, Bytes, BytesMut};
 use futures_util::{StreamExt as _, stream};
 use prost::Message as _;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Response, Status};
 
 use super::CallContext;
-use crate::messages::{PREFIX_BYTES, response_in_parts};
+use crate::chunks::Chunks;
+use crate::messages::response_in_parts;
 use crate::metrics::KvMethod;
 use crate::{convert, status};
 
@@ -51,6 +53,7 @@ pub(crate) async fn serve(
     context.call.set_has_parts().map_err(status::from_call_error)?;
     // Do not read the second part ahead yet, because the client may never read the first.
     let rest = NextPart::Unread(Box::new(rest));
+    let call = Arc::clone(&context.call);
     let others = stream::try_unfold(Some(ResponseTail { context, rest, end }), async |remaining| {
         match remaining {
             Some(remaining) => ResponseTail::next_part(remaining).await.map(Some),
@@ -58,7 +61,7 @@ pub(crate) async fn serve(
         }
     });
 
-    Ok(response_in_parts(stream::iter([Ok(first)]).chain(others)))
+    Ok(response_in_parts(call, stream::iter([Ok(first)]).chain(others)))
 }
 
 /// The parts of a response that have not been sent yet.
@@ -70,7 +73,7 @@ struct ResponseTail {
 }
 
 impl ResponseTail {
-    async fn next_part(self) -> Result<(Bytes, Option<ResponseTail>), Status> {
+    async fn next_part(self) -> Result<(Chunks, Option<ResponseTail>), Status> {
         let ResponseTail { context, rest, end } = self;
         let (part, rest) = rest.read().await.map_err(status::from_error)?;
         context.call.hold(part.memory);
@@ -112,15 +115,13 @@ impl NextPart {
 
 /// Encodes one part of the response. The first part starts with the gRPC prefix, which contains the
 /// `length` of the whole message.
-fn encode(length: Option<i32>, part: RangeResponse) -> Bytes {
-    let bytes = part.encoded_len();
-    balsa_http_server::encode_protobuf(bytes, move || {
-        let mut out = BytesMut::with_capacity(PREFIX_BYTES + bytes);
+fn encode(length: Option<i32>, part: RangeResponse) -> Chunks {
+    balsa_http_server::encode_protobuf(part.encoded_len(), move || {
+        let mut out = Chunks::default();
         if let Some(length) = length {
-            out.put_u8(0);
-            out.put_i32(length);
+            out.put_prefix(length);
         }
-        part.encode_raw(&mut out);
-        out.freeze()
+        out.put_range_response(part);
+        out
     })
 }

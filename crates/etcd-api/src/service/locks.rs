@@ -15,6 +15,7 @@ use tonic::codegen::BoxStream;
 use tonic::{Request, Response, Status};
 
 use super::{CallContext, Context, LearnerPolicy, StreamEnd};
+use crate::chunks::Chunks;
 use crate::messages::stream_response;
 use crate::status::from_lock_error;
 
@@ -155,7 +156,9 @@ impl Election for LockHandler {
                 Ok(Some((wire::LeaderResponse { header, kv }, (context, observer, end))))
             };
 
-        Ok(stream_response(stream::try_unfold((context, observer, end), next)))
+        let call = Arc::clone(&context.call);
+        let responses = stream::try_unfold((context, observer, end), next);
+        Ok(stream_response(call, responses, Chunks::put_message))
     }
 
     async fn resign(

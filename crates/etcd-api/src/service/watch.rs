@@ -22,6 +22,7 @@ use tonic::{Request, Response, Status, Streaming};
 use wire::watch_request::RequestUnion;
 
 use super::{CallContext, Context, LearnerPolicy, StreamEnd};
+use crate::chunks::Chunks;
 use crate::messages::stream_response;
 use crate::{convert, status};
 
@@ -53,7 +54,8 @@ impl Watch for WatchHandler {
         let mut progress = interval_at(Instant::now() + interval, interval);
         progress.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
-        Ok(stream_response(WatchResponseStream {
+        let call = Arc::clone(&context.call);
+        let responses = WatchResponseStream {
             end: context.end_of_stream(request.metadata()),
             watches: context.backend.watch_stream(),
             fragmented: BTreeSet::new(),
@@ -63,7 +65,8 @@ impl Watch for WatchHandler {
             memory: Vec::new(),
             counted: 0,
             context,
-        }))
+        };
+        Ok(stream_response(call, responses, Chunks::put_watch_response))
     }
 }
 
