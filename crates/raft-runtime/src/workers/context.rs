@@ -39,7 +39,7 @@ use tokio::time::Instant;
 
 use super::observer::Observer;
 use super::traces::Tracer;
-use super::{CallError, Guard};
+use super::{CallError, Guard, group_commit};
 use crate::environment::{Environment, Parker, Thread, watch};
 use crate::error::NodeError;
 
@@ -651,6 +651,10 @@ impl<R> WorkerThread<R> {
     async fn run_once(&mut self, parker: &Parker) -> Result<bool, FatalError> {
         let WorkerThread { context, name, worker, buffers, .. } = self;
         context.take_input(*name, &mut buffers.inboxes);
+        if group_commit::wait_for_more(&context.environment, &buffers.inboxes.log.writes) {
+            context.take_input(*name, &mut buffers.inboxes);
+        }
+
         let start = context.environment.now();
         if context.environment.is_simulated()
             && worker.has_work(&buffers.inboxes, context.clock.at(start))

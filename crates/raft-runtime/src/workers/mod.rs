@@ -14,6 +14,7 @@
 //! [`WorkerSet::wait`] returns the reason. In every case, all pending calls get a response.
 
 mod context;
+mod group_commit;
 mod observer;
 mod traces;
 
