@@ -45,6 +45,8 @@ WITH_ROCKSDB := $(if $(ROCKSDB_LIB_DIR),LD_LIBRARY_PATH="$(ROCKSDB_LIB_DIR)")
 # jemalloc aborts on a kernel whose pages are larger than those that it was built for.
 ifeq ($(shell uname -sm),Linux aarch64)
 export JEMALLOC_SYS_WITH_LG_PAGE ?= 16
+# RocksDB then checksums with the processor's instructions, after checking that it has them.
+export CXXFLAGS ?= -march=armv8-a+crc+crypto
 endif
 
 # The same for every command: a changed CXX would compile RocksDB again.

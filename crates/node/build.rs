@@ -1,5 +1,5 @@
 //! Finds the commit that is being built. For the build with RocksDB, also configures the server's
-//! allocator, and lets the executables find a prebuilt RocksDB.
+//! allocator, speeds up RocksDB's checksums, and lets the executables find a prebuilt RocksDB.
 
 use std::fs;
 use std::path::Path;
@@ -13,6 +13,7 @@ fn main() {
     #[cfg(feature = "rocksdb")]
     {
         full_build::configure_jemalloc();
+        full_build::replace_crc32c();
         full_build::add_rpath();
     }
 }
@@ -41,7 +42,7 @@ fn checked_out_commit() -> Option<String> {
 
 #[cfg(feature = "rocksdb")]
 mod full_build {
-    use std::path::PathBuf;
+    use std::path::{Path, PathBuf};
     use std::{env, fs};
 
     /// The settings of jemalloc, without which a member can exceed its memory limit
@@ -78,6 +79,25 @@ mod full_build {
         fs::write(&source, code).expect("write the settings of jemalloc");
 
         // The linker would skip a library, since jemalloc has a weak definition of the variable.
+        link_into_server(&source);
+    }
+
+    /// On Linux on x86-64, makes RocksDB call the function in `crc32c.c`, which says why. This works
+    /// for a static and for a shared RocksDB.
+    pub(super) fn replace_crc32c() {
+        /// The symbol of `rocksdb::crc32c::Extend(uint32_t, const char*, size_t)`.
+        const EXTEND: &str = "_ZN7rocksdb6crc32c6ExtendEjPKcm";
+
+        let target = |part| env::var(format!("CARGO_CFG_TARGET_{part}")).unwrap_or_default();
+        if target("OS") == "linux" && target("ARCH") == "x86_64" {
+            println!("cargo:rerun-if-changed=crc32c.c");
+            link_into_server(Path::new("crc32c.c"));
+            println!("cargo:rustc-link-arg-bins=-Wl,--defsym={EXTEND}=balsa_crc32c_extend");
+            println!("cargo:rustc-link-arg-bins=-Wl,--export-dynamic-symbol={EXTEND}");
+        }
+    }
+
+    fn link_into_server(source: &Path) {
         for object in cc::Build::new().file(source).compile_intermediates() {
             println!("cargo:rustc-link-arg-bins={}", object.display());
         }
