@@ -60,9 +60,9 @@ build: deps announce ## Build balsa, kvctl and kvbench for production: optimized
 install: $(if $(FROM)$(SUDO_USER),,build) ## Install the production server below PREFIX (/usr/local); see docs/install.md
 	@scripts/install "$(or $(FROM),$(TARGET_DIR)/release)" "$(PREFIX)" "$(DESTDIR)"
 
-dist: deps $(TARGET_DIR)/etcd/benchmark ## Build balsa and kvctl for a release, optimized by a profile of a load; 20 minutes after `make build`
+dist: deps $(addprefix $(TARGET_DIR)/etcd/,benchmark kubebench) ## Build balsa and kvctl for a release, optimized by a profile of a load; 20 minutes after `make build`
 	@scripts/console --required
-	scripts/dist $(TARGET_DIR) $(TARGET_DIR)/etcd/benchmark
+	scripts/dist $(TARGET_DIR) $(TARGET_DIR)/etcd
 	@echo "They are in $(TARGET_DIR)/dist"
 
 check: fmt-check deny clippy ## Check the format, licences and lints
