@@ -63,6 +63,7 @@
 //! - `rocksdb`: the `rocksdb` module. RocksDB takes minutes to compile.
 //! - `testing`: the `testing` module, with the simulated file system and the conformance suites.
 
+mod cursor;
 mod directory;
 mod dump;
 mod encoding;
@@ -85,6 +86,7 @@ mod state_store;
 #[cfg(feature = "testing")]
 pub mod testing;
 
+pub use cursor::{BorrowedRow, Cursor, ScanCursor};
 pub use directory::DirectoryId;
 pub use error::StorageError;
 pub use log_factory::{

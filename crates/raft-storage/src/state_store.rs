@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::cursor::{Cursor, ScanCursor};
 use crate::error::StorageError;
 use crate::files::ChecksummedFile;
 use crate::snapshot_store::{SnapshotSink, SnapshotSource};
@@ -73,6 +74,17 @@ pub trait StateView: Send + Sync {
         end: Option<&[u8]>,
         order: Order,
     ) -> Scan<'a>;
+
+    /// Reads the same rows as an ascending [`StateView::scan`]. A store can implement a cursor
+    /// without copying its rows, and skip rows without starting another scan.
+    fn cursor<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Box<dyn Cursor + 'a> {
+        Box::new(ScanCursor::new(self, keyspace, start, end))
+    }
 
     /// A cheap, rough estimate of the on-disk size of a key range, in bytes. Always 0 for an
     /// in-memory state.

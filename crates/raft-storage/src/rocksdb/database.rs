@@ -15,6 +15,7 @@ use rocksdb::{
 use self_cell::self_cell;
 
 use super::automatic::Modes;
+use super::cursor::{BlockUse, RawIterator, RocksCursor};
 use super::damage::{Damage, name_of};
 use super::directory::Directory;
 use super::long_keys::{self, KeyScan, LongWrites};
@@ -22,6 +23,7 @@ use super::manifest::Manifest;
 use super::memory::memtable_bytes;
 use super::options::{LEVEL_0_FILES, StoreOptions};
 use super::space::CompactionNeeds;
+use crate::cursor::Cursor;
 use crate::error::StorageError;
 use crate::files::bad_sectors::find_bad_sector;
 use crate::files::{ChecksummedFile, Files, OsFiles};
@@ -146,7 +148,7 @@ impl Database {
     ///
     /// The observer is not notified for a database that a repair has already replaced. An old view
     /// may still read such a database, but its errors say nothing about the current one.
-    fn failed(&self, operation: &'static str, error: &rocksdb::Error) -> StorageError {
+    pub(super) fn failed(&self, operation: &'static str, error: &rocksdb::Error) -> StorageError {
         let message = error.as_ref();
         let error = failed(operation, self.directory(), error);
         if error.is_damage()
@@ -484,21 +486,11 @@ impl RocksView {
         }
 
         let database = self.database();
-        let mut options = ReadOptions::default();
-        if !database.caches_bulk_reads(family) {
-            options.fill_cache(false);
-            options.set_readahead_size(READAHEAD_BYTES);
-        }
-
+        let options = self.scan_options(family, start, end, BlockUse::Cached);
         let family = match database.handle(family) {
             Ok(family) => family,
             Err(error) => return Box::new(std::iter::once(Err(error))),
         };
-
-        options.set_iterate_lower_bound(start);
-        if let Some(end) = end {
-            options.set_iterate_upper_bound(end);
-        }
 
         let mode = match order {
             Order::Ascending => IteratorMode::Start,
@@ -509,6 +501,40 @@ impl RocksView {
             Ok((key, value)) => Ok((Bytes::from(key), Bytes::from(value))),
             Err(error) => Err(database.failed("read", &error)),
         }))
+    }
+
+    /// Opens an iterator at the first stored row of a range, which must not end before its start.
+    pub(super) fn raw_rows(
+        &self,
+        family: Family,
+        start: &[u8],
+        end: Option<&[u8]>,
+        block_use: BlockUse,
+    ) -> Result<RawIterator<'_>, StorageError> {
+        let options = self.scan_options(family, start, end, block_use);
+        let family = self.database().handle(family)?;
+        let mut rows = self.snapshot.borrow_dependent().raw_iterator_cf_opt(family, options);
+        rows.seek_to_first();
+        Ok(rows)
+    }
+
+    fn scan_options(
+        &self,
+        family: Family,
+        start: &[u8],
+        end: Option<&[u8]>,
+        block_use: BlockUse,
+    ) -> ReadOptions {
+        let mut options = ReadOptions::default();
+        if block_use == BlockUse::Bulk || !self.database().caches_bulk_reads(family) {
+            options.fill_cache(false);
+            options.set_readahead_size(READAHEAD_BYTES);
+        }
+        options.set_iterate_lower_bound(start);
+        if let Some(end) = end {
+            options.set_iterate_upper_bound(end);
+        }
+        options
     }
 
     pub(super) fn database(&self) -> &Database {
@@ -565,6 +591,15 @@ impl StateView for RocksView {
         order: Order,
     ) -> Scan<'a> {
         Box::new(KeyScan::new(self, keyspace, start, end, order))
+    }
+
+    fn cursor<'a>(
+        &'a self,
+        keyspace: Keyspace,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Box<dyn Cursor + 'a> {
+        RocksCursor::open(self, keyspace, start, end)
     }
 
     fn disk_bytes(&self, keyspace: Keyspace, start: &[u8], end: Option<&[u8]>) -> u64 {

@@ -50,6 +50,7 @@
 mod automatic;
 mod checkpoint;
 mod compaction;
+mod cursor;
 mod damage;
 mod database;
 mod directory;

@@ -65,6 +65,21 @@ fn compare_with_memory(seeds: u64) {
                     view.scan(ONE, key, end.as_deref(), order).map(Result::unwrap).collect()
                 };
                 assert!(scan(&*found) == scan(&*expected), "{at}: the scans differ");
+
+                let start = if random.one_in(2) { &key[..] } else { &[] };
+                let target = key_near_a_split(&mut random);
+                let walk = |view: &dyn StateView| {
+                    let mut cursor = view.cursor(ONE, start, end.as_deref());
+                    let mut rows = Vec::new();
+                    while let Some((key, value)) = cursor.next().unwrap() {
+                        rows.push((key.to_vec(), value.to_vec()));
+                        if rows.len() == 2 && *key < *target {
+                            cursor.seek(&target);
+                        }
+                    }
+                    rows
+                };
+                assert!(walk(&*found) == walk(&*expected), "{at}: the cursors differ");
             }
         }
 

@@ -390,6 +390,21 @@ fn check(view: &dyn StateView, state: &Maps, random: &mut Random, context: &str)
         let found = scan(view, keyspace, &start, end.as_deref(), Order::Ascending);
         assert_eq!(found, owned(&part), "{context}: from {start:?} to {end:?}");
 
+        let mut cursor = view.cursor(keyspace, &start, end.as_deref());
+        let mut rest = &part[..];
+        while let Some(((key, value), later)) = rest.split_first() {
+            let found = cursor.next().expect("read state");
+            assert_eq!(found, Some((&key[..], &value[..])), "{context}: a cursor from {start:?}");
+
+            rest = later;
+            let target = random_key(random);
+            if target > **key && random.one_in(4) {
+                cursor.seek(&target);
+                rest = &rest[rest.partition_point(|(key, _)| **key < target)..];
+            }
+        }
+        assert_eq!(cursor.next().expect("read state"), None, "{context}: a cursor to {end:?}");
+
         part.reverse();
         let found = scan(view, keyspace, &start, end.as_deref(), Order::Descending);
         assert_eq!(found, owned(&part), "{context}: from {end:?} down to {start:?}");
