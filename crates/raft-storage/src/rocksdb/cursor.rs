@@ -47,10 +47,11 @@ impl<'a> RocksCursor<'a> {
         let family = Family::Keyspace(keyspace);
         let rows = is_plain.then(|| view.raw_rows(family, start, end, BlockUse::Cached));
         // The scan also reports the error for an unknown keyspace.
-        let Some(Ok(rows)) = rows else {
+        let Some(Ok(mut rows)) = rows else {
             return Box::new(ScanCursor::new(view, keyspace, start, end));
         };
 
+        rows.seek_to_first();
         Box::new(RocksCursor {
             view,
             keyspace,
@@ -81,6 +82,7 @@ impl<'a> RocksCursor<'a> {
                 self.block_use = BlockUse::Bulk;
                 let family = Family::Keyspace(self.keyspace);
                 self.rows = self.view.raw_rows(family, key, end, self.block_use)?;
+                self.rows.seek_to_first();
             }
             _ => {}
         }

@@ -503,7 +503,8 @@ impl RocksView {
         }))
     }
 
-    /// Opens an iterator at the first stored row of a range, which must not end before its start.
+    /// Opens an iterator over the stored rows of a range, which must not end before its start. The
+    /// iterator has no position until it seeks.
     pub(super) fn raw_rows(
         &self,
         family: Family,
@@ -513,9 +514,7 @@ impl RocksView {
     ) -> Result<RawIterator<'_>, StorageError> {
         let options = self.scan_options(family, start, end, block_use);
         let family = self.database().handle(family)?;
-        let mut rows = self.snapshot.borrow_dependent().raw_iterator_cf_opt(family, options);
-        rows.seek_to_first();
-        Ok(rows)
+        Ok(self.snapshot.borrow_dependent().raw_iterator_cf_opt(family, options))
     }
 
     fn scan_options(

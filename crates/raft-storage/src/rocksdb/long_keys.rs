@@ -32,6 +32,7 @@ use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use bytes::Bytes;
 
 use super::ROW_OVERHEAD;
+use super::cursor::BlockUse;
 use super::database::{Family, RocksView, corrupt};
 use crate::error::StorageError;
 use crate::state_store::{Keyspace, Order, Scan};
@@ -64,7 +65,8 @@ pub(super) fn stored_bytes(key: &[u8]) -> u64 {
 /// Returns the RocksDB key under which the value of a long key is stored. That row is in the column
 /// family of the tails.
 pub(super) fn value_row(keyspace: Keyspace, key: &[u8]) -> Bytes {
-    rows_of(keyspace, key).pop().expect("a long key has a tail").1
+    let (id, rest) = walk(keyspace, key, |_, _| {});
+    [&id[..], rest].concat().into()
 }
 
 /// Bounds that include the tails of all keys from `start` to `end`.
@@ -83,19 +85,25 @@ type Row = (Family, Bytes);
 /// Returns all rows of a long key in order: first its links, starting with the head, and last the
 /// row that holds its value.
 fn rows_of(keyspace: Keyspace, key: &[u8]) -> Vec<Row> {
-    let (head, mut rest) = key.split_at(HEAD_BYTES);
-    let mut rows = vec![(Family::Keyspace(keyspace), link(&[], head).into())];
-    let mut id = first_id(keyspace, head);
+    let mut rows = vec![(Family::Keyspace(keyspace), link(&[], &key[..HEAD_BYTES]).into())];
+    let add_link = |id: &[u8], segment: &[u8]| rows.push((Family::Tails, link(id, segment).into()));
+    let (id, rest) = walk(keyspace, key, add_link);
+    rows.push((Family::Tails, [&id[..], rest].concat().into()));
+    rows
+}
 
+/// Calls `visit` with the trie node and the segment of each link in a long key's tail. Returns the
+/// last node, and the rest of the key.
+fn walk(keyspace: Keyspace, key: &[u8], mut visit: impl FnMut(&[u8], &[u8])) -> (Vec<u8>, &[u8]) {
+    let (head, mut rest) = key.split_at(HEAD_BYTES);
+    let mut id = first_id(keyspace, head);
     while rest.len() > SEGMENT_BYTES {
         let segment;
         (segment, rest) = rest.split_at(SEGMENT_BYTES);
-        rows.push((Family::Tails, link(&id, segment).into()));
+        visit(&id, segment);
         id = child_id(&id, segment);
     }
-
-    rows.push((Family::Tails, [&id[..], rest].concat().into()));
-    rows
+    (id, rest)
 }
 
 fn link(id: &[u8], part: &[u8]) -> Vec<u8> {
@@ -184,12 +192,16 @@ impl LongWrites {
         // Search from the deleted row first, and only then from the start of the node. A key range
         // is deleted in ascending order over many commits, so a search from the start would have to
         // skip the tombstones of all earlier commits each time.
-        for (start, end) in [(deleted, &end[..]), (&id[..], deleted)] {
-            for row in view.rows(Family::Tails, start, Some(end), Order::Ascending) {
-                if !self.rows.contains_key(&(Family::Tails, row?.0)) {
+        let mut rows = view.raw_rows(Family::Tails, id, Some(&end), BlockUse::Cached)?;
+        for start in [deleted, id] {
+            rows.seek(start);
+            while let Some(key) = rows.key() {
+                if !self.rows.contains_key(&(Family::Tails, Bytes::copy_from_slice(key))) {
                     return Ok(false);
                 }
+                rows.next();
             }
+            rows.status().map_err(|error| view.database().failed("read", &error))?;
         }
 
         Ok(true)
@@ -318,9 +330,11 @@ impl Node {
         view: &RocksView,
         order: Order,
     ) -> Result<Option<(Bytes, Bytes)>, StorageError> {
-        let row = view.rows(Family::Tails, &self.lower, Some(&self.upper), order).next();
-        let Some((key, value)) = row.transpose()? else { return Ok(None) };
+        let mut rows = view.rows(Family::Tails, &self.lower, Some(&self.upper), order);
+        let Some((key, value)) = rows.next().transpose()? else { return Ok(None) };
         match order {
+            // Most nodes have a single row. Another step is cheaper than another iterator.
+            _ if rows.next().is_none() => self.upper.clear(),
             Order::Ascending => self.lower = [&key[..], &[0]].concat(),
             Order::Descending => self.upper = key.to_vec(),
         }

@@ -143,6 +143,21 @@ fn a_lookup_reads_little_however_long_other_keys_are() {
     }
 }
 
+#[test]
+fn a_scan_seeks_once_for_each_row_of_a_long_key() {
+    const SEGMENTS: usize = 6;
+    let directory = temp_dir();
+    let store = open(directory.path(), FILE_BYTES);
+    let key = vec![7; HEAD_BYTES + SEGMENTS * SEGMENT_BYTES];
+    store.commit(vec![Mutation::Put(ONE, key.into(), Bytes::new())]).unwrap();
+
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut counters = PerfContext::default();
+    counters.reset();
+    assert_eq!(store.view().scan(ONE, b"", None, Order::Ascending).count(), 1);
+    assert_eq!(counters.metric(PerfMetric::SeekOnMemtableCount), 1 + SEGMENTS as u64);
+}
+
 /// RocksDB keeps the first and the last key of each file in memory, and lists them in its manifest.
 #[test]
 fn the_list_of_files_has_no_long_keys() {
