@@ -5,9 +5,10 @@ use balsa_proto::{authpb, mvccpb};
 use balsa_raft_core::NodeId;
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint, int64};
 
 use super::auth::{permission_message, read_permission};
-use crate::mvcc::rows::{Change, Value, Version};
+use crate::mvcc::rows::{Change, ChangeRow, Value, Version};
 use crate::types::alarm::{Alarm, AlarmKind};
 use crate::types::auth::{AuthStatus, User};
 use crate::types::ids::LeaseId;
@@ -46,9 +47,30 @@ pub(crate) fn key_value(kv: KeyValue) -> Bytes {
     mvccpb::KeyValue::from(kv).encode_to_vec().into()
 }
 
-/// Like [`key_value`], but appends the encoded row to `out`.
-pub(crate) fn put_key_value(out: &mut Vec<u8>, kv: KeyValue) {
-    mvccpb::KeyValue::from(kv).encode_raw(out);
+/// Appends the row that [`key_value`] or [`deletion`] would return for a change, whose value must
+/// have been loaded. The generated message cannot do this, because it has to own the key and value.
+pub(crate) fn put_key_value(out: &mut Vec<u8>, change: &ChangeRow<&[u8]>) {
+    let put_bytes = |out: &mut Vec<u8>, tag, bytes: &[u8]| {
+        if !bytes.is_empty() {
+            encode_key(tag, WireType::LengthDelimited, out);
+            encode_varint(bytes.len() as u64, out);
+            out.extend_from_slice(bytes);
+        }
+    };
+    let put_number = |out: &mut Vec<u8>, tag, number: i64| {
+        if number != 0 {
+            int64::encode(tag, &number, out);
+        }
+    };
+
+    put_bytes(out, 1, change.key);
+    let Some(version) = &change.written else { return };
+    let Value::Inline(value) = version.value else { unreachable!("the value has been loaded") };
+    put_number(out, 2, version.create);
+    put_number(out, 3, version.written.main);
+    put_number(out, 4, version.version);
+    put_bytes(out, 5, value);
+    put_number(out, 6, version.lease.0);
 }
 
 /// The length of the row that [`key_value`] would return, in bytes.

@@ -22,9 +22,10 @@ use balsa_memory_budget::Meter;
 use balsa_raft_storage::{StateView, StorageError};
 use bytes::Bytes;
 
+use crate::mvcc::budget::{ReadBudget, read_within};
 use crate::mvcc::range::range;
 use crate::mvcc::rows::{Change, Version, changes, version_at};
-use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
+use crate::mvcc::snapshot::Snapshot;
 use crate::types::error::{ExecError, KvError};
 use crate::types::ids::Revision;
 use crate::types::limits::READ_ROW_OVERHEAD;
@@ -146,7 +147,7 @@ pub(crate) fn read_deferred(
 ) -> Result<Response, ExecError> {
     let mut reader = DeferredReader {
         // Disable the check for compacted revisions. It passed when the command was applied.
-        after: Snapshot { compact_revision: -1, pages: None, ..after },
+        after: Snapshot { compact_revision: -1, pages: None, listed: None, ..after },
         revision: outline.revision().expect("the response to a write has a revision").0,
         past_changes: 0,
         all_changes: 0,

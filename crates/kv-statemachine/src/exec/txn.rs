@@ -18,9 +18,10 @@ use bytes::Bytes;
 
 use crate::exec::response::ResponseReads;
 use crate::exec::writer::{KeyBatch, Writer};
+use crate::mvcc::budget::{ReadBudget, read_within};
 use crate::mvcc::range::{range, visit_range};
 use crate::mvcc::rows::Version;
-use crate::mvcc::snapshot::{ReadBudget, Snapshot, read_within};
+use crate::mvcc::snapshot::Snapshot;
 use crate::state::leases::{self, LeaseGrowth};
 use crate::types::error::{ExecError, KvError, ReadError};
 use crate::types::ids::{LeaseId, Revision};

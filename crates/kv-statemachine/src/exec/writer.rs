@@ -191,6 +191,7 @@ impl Writer {
             revision: self.seen_revision(),
             compact_revision: self.compact_revision,
             pages: None,
+            listed: None,
             cut: None,
         }
     }

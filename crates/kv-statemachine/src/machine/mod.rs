@@ -371,7 +371,9 @@ impl KvStateMachine {
         self.reader.add_activity(activity);
 
         let pages = Arc::clone(&self.current.pages);
-        self.current = KvView { view, counts, applied, alarms, leases, auth, standby, pages };
+        let listed = Arc::clone(&self.current.listed);
+        self.current =
+            KvView { view, counts, applied, alarms, leases, auth, standby, pages, listed };
         self.reader.publish(&self.current, changes);
 
         while let Some(&(revision, start)) = self.compactions.front()
@@ -540,5 +542,9 @@ fn load(
     let auth = AuthState::load(view.as_ref())?;
     let standby = meta::standby(view.as_ref())?.map(Arc::new);
     let pages = Arc::default();
-    Ok((snapshot_meta, KvView { view, counts, applied, alarms, leases, auth, standby, pages }))
+    let listed = Arc::default();
+    Ok((
+        snapshot_meta,
+        KvView { view, counts, applied, alarms, leases, auth, standby, pages, listed },
+    ))
 }

@@ -6,20 +6,21 @@
 //! | reader | in order | in batches |
 //! |---|---|---|
 //! | list | `latest` | `values`: [`load_values`] |
+//! | list at an old revision | `latest` and `marks` | `changes`: [`get_sorted`]; `values` |
 //! | watch | `changes` | `values`; `changes` for previous versions: [`find_versions`] |
 //! | hash, backup | `changes` and `values`: [`HistoryScan`] | `latest` and `values`, for the compacted revisions only |
 //!
-//! Neither the scans nor the batched lookups of values evict data from the store's cache.
+//! Neither long scans nor the batched lookups of values evict much from the store's cache.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::vec;
 
-use balsa_raft_storage::{Order, Scan, StateView, StorageError};
+use balsa_raft_storage::{Cursor, Keyspace, StateView, StorageError};
 use bytes::Bytes;
 
 use super::rows::{
-    CHANGES, Change, ChangeRow, LATEST, VALUES, Value, Version, changes, corrupt, old_version,
+    CHANGES, Change, ChangeRow, LATEST, VALUES, Value, Version, corrupt, old_version,
 };
 use crate::state::meta::AppliedState;
 use crate::types::limits::READ_ROW_OVERHEAD;
@@ -31,6 +32,12 @@ pub(crate) const VALUE_BATCH_BYTES: usize = 512 << 10;
 
 /// The maximum size of a [`HistoryScan`]'s cache of history lookups, in bytes.
 const REMEMBERED_BYTES: u64 = 4 << 20;
+
+/// For fewer keys than this, [`get_sorted`] does not try a scan.
+const MIN_SCANNED_KEYS: usize = 32;
+
+/// About how many rows a scan can step over in the time of one lookup.
+const STEPS_PER_LOOKUP: usize = 4;
 
 /// Loads the large values of these versions from the `values` keyspace, and stores each value
 /// inline in its version.
@@ -68,13 +75,52 @@ pub(crate) fn key_values(
     mut versions: Vec<(Bytes, Version)>,
 ) -> Result<Vec<KeyValue>, StorageError> {
     load_values(view, versions.iter_mut().map(|(_, version)| version))?;
-    versions.into_iter().map(|(key, version)| version.to_kv(view, &key)).collect()
+    versions.into_iter().map(|(key, version)| version.into_kv(view, key)).collect()
 }
 
-fn set_value(version: &mut Version, found: Option<Bytes>) -> Result<(), StorageError> {
-    let found = found.filter(|value| value.len() == version.value_bytes());
+/// Stores a value from the `values` keyspace inline in its version.
+fn set_value<B: AsRef<[u8]>>(
+    version: &mut Version<B>,
+    found: Option<B>,
+) -> Result<(), StorageError> {
+    let found = found.filter(|value| value.as_ref().len() == version.value_bytes());
     let value = found.ok_or_else(|| corrupt("values", &version.written.encode()))?;
     version.value = Value::Inline(value);
+    Ok(())
+}
+
+/// Looks up distinct keys, given in ascending order, and calls `visit` with the position and the row
+/// of each.
+///
+/// Stepping to the next row costs a fraction of a lookup. So this scans for as long as the keys lie
+/// close together, and looks up only the rest.
+pub(crate) fn get_sorted(
+    view: &dyn StateView,
+    space: Keyspace,
+    keys: &[&[u8]],
+    mut visit: impl FnMut(usize, Option<&[u8]>) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    let mut visited = 0;
+
+    if keys.len() >= MIN_SCANNED_KEYS {
+        let end = [keys[keys.len() - 1], &[0]].concat();
+        let mut rows = view.cursor(space, keys[0], Some(&end));
+        let mut allowance = STEPS_PER_LOOKUP;
+        while allowance > 0
+            && let Some((key, row)) = rows.next()?
+        {
+            allowance = allowance.saturating_sub(1 + key.len().max(row.len()) / 1024);
+            while let Some(wanted) = keys.get(visited).filter(|wanted| **wanted <= key) {
+                visit(visited, (*wanted == key).then_some(row))?;
+                visited += 1;
+                allowance += STEPS_PER_LOOKUP;
+            }
+        }
+    }
+
+    for (position, row) in (visited..).zip(view.get_many(space, &keys[visited..])?) {
+        visit(position, row.as_deref())?;
+    }
     Ok(())
 }
 
@@ -108,7 +154,10 @@ pub(crate) fn find_versions(
 /// - the puts at or before the compact revision whose versions were still current at that revision.
 pub(crate) struct HistoryScan<'a> {
     view: &'a dyn StateView,
-    changes: Box<dyn Iterator<Item = Result<ChangeRow, StorageError>> + 'a>,
+    /// The changes up to the compact revision, which are read in batches; `None` once all are read.
+    compacted: Option<Box<dyn Cursor + 'a>>,
+    /// The changes after the compact revision.
+    newer: Box<dyn Cursor + 'a>,
     /// The rest of the current batch.
     batch: vec::IntoIter<ChangeRow>,
     compact_revision: i64,
@@ -125,7 +174,7 @@ pub(crate) struct HistoryScan<'a> {
     remembered_bytes: u64,
     /// A scan over the large values written after the compact revision; `None` if the caller needs
     /// no values.
-    values: Option<Scan<'a>>,
+    values: Option<Box<dyn Cursor + 'a>>,
 }
 
 impl<'a> HistoryScan<'a> {
@@ -141,10 +190,12 @@ impl<'a> HistoryScan<'a> {
         let is_removing = state.progress.is_pending(compact_revision);
         let first_doubtful = if is_removing { 0 } else { compact_revision };
 
-        let first = Change::first_of(*revisions.start());
+        let [first, first_newer, end] = bounds(state, revisions);
         HistoryScan {
             view,
-            changes: Box::new(changes(view, first, *revisions.end())),
+            compacted: (first < first_newer)
+                .then(|| view.cursor(CHANGES, &first, Some(&first_newer))),
+            newer: view.cursor(CHANGES, &first_newer, Some(&end)),
             batch: vec::IntoIter::default(),
             compact_revision,
             doubtful: first_doubtful..=compact_revision,
@@ -164,9 +215,8 @@ impl<'a> HistoryScan<'a> {
         // Values after the compact revision are scanned, which allows readahead. Older values are
         // looked up individually, because a scan would also have to read the many deleted values
         // that are still in the store's files.
-        let start = Change::first_of((state.compact_revision + 1).max(*revisions.start()));
-        let end = Change::first_of(revisions.end() + 1);
-        let values = view.scan(VALUES, &start.encode(), Some(&end.encode()), Order::Ascending);
+        let [_, first_newer, end] = bounds(state, revisions);
+        let values = view.cursor(VALUES, &first_newer, Some(&end));
         HistoryScan { values: Some(values), ..HistoryScan::new(view, state, revisions) }
     }
 
@@ -179,44 +229,63 @@ impl<'a> HistoryScan<'a> {
         HistoryScan { doubtful: 0..=self.compact_revision, current_at: revision, ..self }
     }
 
+    /// Visits all changes. Unlike the iterator, this does not copy those after the compact revision.
+    pub(crate) fn visit(
+        mut self,
+        mut visit: impl FnMut(&ChangeRow<&[u8]>),
+    ) -> Result<(), StorageError> {
+        while let Some(change) = self.next_compacted()? {
+            visit(&change.map(|part| part));
+        }
+        while let Some(change) = self.next_newer()? {
+            visit(&change);
+        }
+        Ok(())
+    }
+
     fn advance(&mut self) -> Result<Option<ChangeRow>, StorageError> {
-        loop {
-            if let Some(change) = self.batch.next() {
-                return Ok(Some(change));
-            }
-            let Some(mut change) = self.changes.next().transpose()? else { return Ok(None) };
-            if change.at.main > self.compact_revision {
-                self.load_next_value(&mut change)?;
-                return Ok(Some(change));
-            }
-            self.batch = self.read_compacted(change)?.into_iter();
+        match self.next_compacted()? {
+            None => Ok(self.next_newer()?.map(|change| change.map(Bytes::copy_from_slice))),
+            compacted => Ok(compacted),
         }
     }
 
-    /// Loads a change's value from the scan over `values`, if the value is too large to be inline.
-    /// The change must be newer than the compact revision.
-    fn load_next_value(&mut self, change: &mut ChangeRow) -> Result<(), StorageError> {
-        let large = change.written.as_mut().filter(|version| version.is_large());
-        let Some((version, values)) = large.zip(self.values.as_mut()) else { return Ok(()) };
-
-        let row = values.next().transpose()?.filter(|(id, _)| id[..] == change.at.encode());
-        set_value(version, row.map(|(_, value)| value))
+    fn next_compacted(&mut self) -> Result<Option<ChangeRow>, StorageError> {
+        while self.batch.len() == 0 && self.compacted.is_some() {
+            self.batch = self.read_compacted()?.into_iter();
+        }
+        Ok(self.batch.next())
     }
 
-    /// Reads a batch of changes from the compacted revisions, beginning with `first`. The last
-    /// change of the batch may lie after the compact revision.
-    fn read_compacted(&mut self, first: ChangeRow) -> Result<Vec<ChangeRow>, StorageError> {
+    fn next_newer(&mut self) -> Result<Option<ChangeRow<&[u8]>>, StorageError> {
+        let Some((id, row)) = self.newer.next()? else { return Ok(None) };
+        let mut change = ChangeRow::parse(id, row)?;
+
+        if let Some(version) = change.written.as_mut().filter(|version| version.is_large())
+            && let Some(values) = &mut self.values
+        {
+            let found = values.next()?.filter(|(found, _)| *found == id);
+            set_value(version, found.map(|(_, value)| value))?;
+        }
+        Ok(Some(change))
+    }
+
+    /// Reads the next batch of changes from the compacted revisions.
+    fn read_compacted(&mut self) -> Result<Vec<ChangeRow>, StorageError> {
         let mut batch = Vec::new();
         let mut bytes = 0;
-        let mut next = Some(first);
-        while let Some(change) = next.take_if(|next| next.at.main <= self.compact_revision) {
+        while bytes < VALUE_BATCH_BYTES
+            && let Some(compacted) = &mut self.compacted
+        {
+            let Some((id, row)) = compacted.next()? else {
+                self.compacted = None;
+                break;
+            };
+            let change = ChangeRow::parse(id, row)?;
             let value_bytes = change.written.as_ref().map_or(0, Version::value_bytes);
             bytes += READ_ROW_OVERHEAD as usize + change.key.len() + value_bytes;
             if !change.is_deletion() || change.at.main == self.compact_revision {
-                batch.push(change);
-            }
-            if bytes < VALUE_BATCH_BYTES {
-                next = self.changes.next().transpose()?;
+                batch.push(change.map(Bytes::copy_from_slice));
             }
         }
 
@@ -226,11 +295,6 @@ impl<'a> HistoryScan<'a> {
         });
         if self.values.is_some() {
             load_values(self.view, batch.iter_mut().filter_map(|change| change.written.as_mut()))?;
-        }
-
-        if let Some(mut change) = next {
-            self.load_next_value(&mut change)?;
-            batch.push(change);
         }
         Ok(batch)
     }
@@ -254,18 +318,20 @@ impl<'a> HistoryScan<'a> {
         keys.dedup();
 
         let after = Change::last_of(self.current_at);
-        for (key, row) in keys.iter().zip(self.view.get_many(LATEST, &keys)?) {
-            let newest = row.map(|row| Version::decode(&row)).transpose()?;
-            match newest {
+        let view = self.view;
+        get_sorted(view, LATEST, &keys, |position, row| {
+            match row.map(Version::parse).transpose()? {
                 Some(version) if version.written <= after => current.push(version.written),
                 newest => {
-                    let version = old_version(self.view, key, newest.as_ref(), after)?;
+                    let newest = newest.map(|version| version.map(Bytes::copy_from_slice));
+                    let version = old_version(view, keys[position], newest.as_ref(), after)?;
                     let written = version.map(|version| version.written);
-                    self.remember(key, written);
+                    self.remember(keys[position], written);
                     current.extend(written);
                 }
             }
-        }
+            Ok(())
+        })?;
 
         current.sort_unstable();
         Ok(current)
@@ -279,6 +345,14 @@ impl<'a> HistoryScan<'a> {
         self.remembered_bytes += READ_ROW_OVERHEAD + key.len() as u64;
         self.remembered.insert(Bytes::copy_from_slice(key), written);
     }
+}
+
+/// The ids at which `revisions` begin, pass the compact revision, and end.
+fn bounds(state: &AppliedState, revisions: &RangeInclusive<i64>) -> [[u8; Change::LENGTH]; 3] {
+    let first = *revisions.start();
+    let end = first.max(revisions.end() + 1);
+    let first_newer = (state.compact_revision + 1).clamp(first, end);
+    [first, first_newer, end].map(|revision| Change::first_of(revision).encode())
 }
 
 impl Iterator for HistoryScan<'_> {

@@ -140,8 +140,8 @@ fn count_by_scan(
     end: Option<&[u8]>,
 ) -> Result<u64, StorageError> {
     let mut count = 0;
-    for row in view.scan(LATEST, start, end, Order::Ascending) {
-        row?;
+    let mut rows = view.cursor(LATEST, start, end);
+    while rows.next()?.is_some() {
         count += 1;
     }
     Ok(count)

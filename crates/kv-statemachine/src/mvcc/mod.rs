@@ -51,10 +51,13 @@
 //! replaces every eighth version. A read therefore visits at most nine changes per key, however
 //! long the key's history is.
 
+pub(crate) mod budget;
 pub(crate) mod bulk;
 pub(crate) mod counts;
+pub(crate) mod listed;
 pub(crate) mod overlay;
 pub(crate) mod pages;
+pub(crate) mod past;
 pub(crate) mod range;
 pub(crate) mod rows;
 pub(crate) mod snapshot;

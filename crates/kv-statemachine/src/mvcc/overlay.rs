@@ -6,7 +6,9 @@ use std::iter::Peekable;
 use std::ops::Bound;
 use std::sync::Arc;
 
-use balsa_raft_storage::{Keyspace, Mutation, Order, Scan, StateStore, StateView, StorageError};
+use balsa_raft_storage::{
+    Cursor, Keyspace, Mutation, Order, Scan, ScanCursor, StateStore, StateView, StorageError,
+};
 use bytes::Bytes;
 use twox_hash::XxHash3_128;
 
@@ -136,6 +138,19 @@ impl StateView for Overlay {
 
         let changed = self.changed[usize::from(space.0)].range(start, end);
         merge(self.base.scan(space, start, end, order), changed, order)
+    }
+
+    fn cursor<'a>(
+        &'a self,
+        space: Keyspace,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Box<dyn Cursor + 'a> {
+        let changed = &self.changed[usize::from(space.0)];
+        if end.is_none_or(|end| start < end) && changed.range(start, end).next().is_none() {
+            return self.base.cursor(space, start, end);
+        }
+        Box::new(ScanCursor::new(self, space, start, end))
     }
 }
 

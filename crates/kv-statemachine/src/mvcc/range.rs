@@ -4,6 +4,7 @@ use balsa_memory_budget::Meter;
 use bytes::Bytes;
 
 use super::bulk::key_values;
+use super::pages::PageEnd;
 use super::rows::{Value, Version};
 use super::snapshot::Snapshot;
 use crate::types::error::{ExecError, KvError};
@@ -80,7 +81,7 @@ fn get(
     let key = &request.range.key;
     let kvs = match snapshot.get(key, snapshot.resolve(request.revision.0)?)? {
         Some(version) if memory.add(version.memory_bytes(key)) => {
-            vec![version.to_kv(snapshot.view, key)?]
+            vec![version.into_kv(snapshot.view, key.clone())?]
         }
         Some(_) => return Err(KvError::TooLarge.into()),
         None => Vec::new(),
@@ -102,35 +103,38 @@ pub(crate) fn visit_range(
 ) -> Result<i64, ExecError> {
     let revision = snapshot.resolve(request.revision.0)?;
 
-    let count = || Ok(snapshot.count(&request.range, revision)? as i64);
     if request.count_only {
-        return count();
+        return Ok(snapshot.count(&request.range, revision)? as i64);
     }
 
     let limit = usize::try_from(request.limit).unwrap_or(0);
     let plan = ScanPlan::new(request, snapshot.is_latest(revision));
-    let keys = match plan {
-        ScanPlan::Backwards => snapshot.latest_descending(&request.range),
-        _ => snapshot.keys(&request.range, revision)?,
-    };
 
     // Read one key past the limit to find out whether there are more.
     let mut wanted =
         if limit == 0 || plan == ScanPlan::Everything { usize::MAX } else { limit + 1 };
-    let mut seen = 0;
+    let keys = match plan {
+        ScanPlan::Backwards => snapshot.latest_descending(&request.range),
+        _ => snapshot.first_keys(&request.range, revision, wanted)?,
+    };
 
+    let mut seen = 0;
+    let mut page_end = None;
     for found in keys {
         let (key, version) = found?;
-        seen += 1;
         if let Some(version) = select(version, request) {
-            visit(key, version)?;
             wanted -= 1;
+            if wanted == 1 && plan == ScanPlan::Forwards {
+                page_end = Some(PageEnd { key: key.clone(), preceding: seen });
+            }
+            visit(key, version)?;
             if wanted == 0 {
-                return count();
+                return Ok(snapshot.count_for_page(&request.range, revision, page_end)? as i64);
             }
         }
+        seen += 1;
     }
-    Ok(seen)
+    Ok(seen as i64)
 }
 
 /// Applies a request's filters and `keys_only` to a version. Returns `None` if a filter excludes

@@ -1,6 +1,6 @@
 //! The store's rows and their encoding. See [`mvcc`](super) for the layout of the keyspaces.
 
-use balsa_raft_storage::{Keyspace, Order, StateView, StorageError};
+use balsa_raft_storage::{Cursor, Keyspace, Order, StateView, StorageError};
 use bytes::Bytes;
 
 use crate::types::ids::{LeaseId, Revision};
@@ -28,9 +28,9 @@ pub(crate) struct Change {
     pub sub: u32,
 }
 
-/// A version of a key, without the key.
+/// A version of a key, without the key. `B` is `&[u8]` while the value is borrowed from a cursor.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Version {
+pub(crate) struct Version<B = Bytes> {
     /// The revision in which the key was created.
     pub create: i64,
     /// The change that wrote this version.
@@ -39,26 +39,26 @@ pub(crate) struct Version {
     pub version: i64,
     /// The lease id, or [`LeaseId::NONE`].
     pub lease: LeaseId,
-    pub value: Value,
+    pub value: Value<B>,
 }
 
 /// Where the value of a version is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Value {
+pub(crate) enum Value<B = Bytes> {
     /// The value is held in the version itself. On disk, only values of up to [`MAX_INLINE_BYTES`]
     /// are stored this way.
-    Inline(Bytes),
+    Inline(B),
     /// The value is in the `values` keyspace, keyed by the change that wrote the version.
     Separate { bytes: u32 },
 }
 
 /// A row of `changes`: a put or a deletion of one key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ChangeRow {
+pub(crate) struct ChangeRow<B = Bytes> {
     pub at: Change,
-    pub key: Bytes,
+    pub key: B,
     /// The version that a put wrote; `None` for a deletion.
-    pub written: Option<Version>,
+    pub written: Option<Version<B>>,
     /// The version that the change replaced or deleted; `None` if the key did not exist.
     pub previous: Option<VersionLink>,
     /// Whether the change has a row in `marks`; see [`MARK_INTERVAL`].
@@ -92,6 +92,51 @@ pub(crate) struct Mark {
 /// on. Every deletion gets a mark too.
 pub(crate) const MARK_INTERVAL: i64 = 8;
 
+impl<B: AsRef<[u8]>> Version<B> {
+    /// The length of the value.
+    pub(crate) fn value_bytes(&self) -> usize {
+        match &self.value {
+            Value::Inline(value) => value.as_ref().len(),
+            Value::Separate { bytes } => *bytes as usize,
+        }
+    }
+
+    /// Whether the value is too long to be stored inline.
+    pub(crate) fn is_large(&self) -> bool {
+        self.value_bytes() > MAX_INLINE_BYTES
+    }
+
+    /// Returns the same version, with an inline value converted by `convert`.
+    pub(crate) fn map<'a, C>(&'a self, convert: impl FnOnce(&'a [u8]) -> C) -> Version<C> {
+        let Version { create, written, version, lease, .. } = *self;
+        let value = match &self.value {
+            Value::Inline(value) => Value::Inline(convert(value.as_ref())),
+            Value::Separate { bytes } => Value::Separate { bytes: *bytes },
+        };
+        Version { create, written, version, lease, value }
+    }
+}
+
+impl<'a> Version<&'a [u8]> {
+    /// Decodes a row of `latest` without copying its value.
+    pub(crate) fn parse(row: &'a [u8]) -> Result<Self, StorageError> {
+        Version::parse_fields(row).ok_or_else(|| corrupt("latest", row))
+    }
+
+    #[inline]
+    fn parse_fields(mut rest: &'a [u8]) -> Option<Self> {
+        let create = take_varint(&mut rest)? as i64;
+        let written = take_change(&mut rest)?;
+        let version = take_varint(&mut rest)? as i64;
+        let lease = LeaseId(take_varint(&mut rest)? as i64);
+        let value = match u32::try_from(take_varint(&mut rest)?).ok()? {
+            0 => Value::Inline(rest),
+            bytes => rest.is_empty().then_some(Value::Separate { bytes })?,
+        };
+        Some(Version { create, written, version, lease, value })
+    }
+}
+
 impl Version {
     /// The version that a transaction's comparisons use for a key that does not exist.
     pub(crate) const MISSING: Version = Version {
@@ -101,19 +146,6 @@ impl Version {
         lease: LeaseId::NONE,
         value: Value::Inline(Bytes::new()),
     };
-
-    /// The length of the value.
-    pub(crate) fn value_bytes(&self) -> usize {
-        match &self.value {
-            Value::Inline(value) => value.len(),
-            Value::Separate { bytes } => *bytes as usize,
-        }
-    }
-
-    /// Whether the value is too long to be stored inline.
-    pub(crate) fn is_large(&self) -> bool {
-        self.value_bytes() > MAX_INLINE_BYTES
-    }
 
     /// Reads the value.
     pub(crate) fn value(&self, view: &dyn StateView) -> Result<Bytes, StorageError> {
@@ -141,13 +173,26 @@ impl Version {
         view: &dyn StateView,
         key: &Bytes,
     ) -> Result<KeyValue, StorageError> {
+        self.clone().into_kv(view, key.clone())
+    }
+
+    /// Like [`Version::to_kv`], but takes ownership. The first clone of a `Bytes` allocates, which
+    /// adds up in a list.
+    pub(crate) fn into_kv(
+        self,
+        view: &dyn StateView,
+        key: Bytes,
+    ) -> Result<KeyValue, StorageError> {
         Ok(KeyValue {
-            key: key.clone(),
+            key,
             create_revision: Revision(self.create),
             mod_revision: Revision(self.written.main),
             version: self.version,
-            value: self.value(view)?,
             lease: self.lease,
+            value: match self.value {
+                Value::Inline(value) => value,
+                Value::Separate { .. } => self.value(view)?,
+            },
         })
     }
 
@@ -190,20 +235,7 @@ impl Version {
 
     /// Decodes a row of `latest`.
     pub(crate) fn decode(row: &Bytes) -> Result<Version, StorageError> {
-        Version::decode_end_of(row, row).ok_or_else(|| corrupt("latest", row))
-    }
-
-    /// Decodes `rest`, which is the end of `row`.
-    fn decode_end_of(row: &Bytes, mut rest: &[u8]) -> Option<Version> {
-        let create = take_varint(&mut rest)? as i64;
-        let written = take_change(&mut rest)?;
-        let version = take_varint(&mut rest)? as i64;
-        let lease = LeaseId(take_varint(&mut rest)? as i64);
-        let value = match u32::try_from(take_varint(&mut rest)?).ok()? {
-            0 => Value::Inline(row.slice_ref(rest)),
-            bytes => rest.is_empty().then_some(Value::Separate { bytes })?,
-        };
-        Some(Version { create, written, version, lease, value })
+        Ok(Version::parse(row)?.map(|value| row.slice_ref(value)))
     }
 }
 
@@ -215,7 +247,7 @@ const IS_PUT: u8 = 1;
 const HAS_PREVIOUS: u8 = 2;
 const IS_MARKED: u8 = 4;
 
-impl ChangeRow {
+impl<B: AsRef<[u8]>> ChangeRow<B> {
     pub(crate) fn is_deletion(&self) -> bool {
         self.written.is_none()
     }
@@ -229,9 +261,18 @@ impl ChangeRow {
     /// How many rows this change counts as, for limits on the number of changes read. Each KiB of
     /// the key counts as one extra row, because a key can be a megabyte long.
     pub(crate) fn cost_rows(&self) -> usize {
-        1 + self.key.len() / 1024
+        1 + self.key.as_ref().len() / 1024
     }
 
+    /// Returns the same change, with its key and an inline value converted by `convert`.
+    pub(crate) fn map<'a, C>(&'a self, convert: impl Fn(&'a [u8]) -> C) -> ChangeRow<C> {
+        let ChangeRow { at, previous, is_marked, .. } = *self;
+        let written = self.written.as_ref().map(|version| version.map(&convert));
+        ChangeRow { at, key: convert(self.key.as_ref()), written, previous, is_marked }
+    }
+}
+
+impl ChangeRow {
     pub(crate) fn encode(&self) -> Bytes {
         let value_bytes = self.written.as_ref().map_or(0, |written| written.inline_value().len());
         let mut out = Vec::with_capacity(2 * VERSION_FIELDS_BYTES + self.key.len() + value_bytes);
@@ -255,6 +296,13 @@ impl ChangeRow {
     }
 
     pub(crate) fn decode(id: &[u8], row: &Bytes) -> Result<ChangeRow, StorageError> {
+        Ok(ChangeRow::parse(id, row)?.map(|part| row.slice_ref(part)))
+    }
+}
+
+impl<'a> ChangeRow<&'a [u8]> {
+    /// Decodes a row of `changes` without copying its key and value.
+    pub(crate) fn parse(id: &[u8], row: &'a [u8]) -> Result<Self, StorageError> {
         let read = || {
             let at = Change::decode(id)?;
             let (&flags, mut rest) = row.split_first()?;
@@ -274,11 +322,11 @@ impl ChangeRow {
             let (key, rest) = rest.split_at_checked(key_bytes)?;
             let mut written = None;
             if flags & IS_PUT != 0 {
-                written = Some(Version::decode_end_of(row, rest).filter(|put| put.written == at)?);
+                written = Some(Version::parse_fields(rest).filter(|put| put.written == at)?);
             }
 
             let is_marked = flags & IS_MARKED != 0;
-            Some(ChangeRow { at, key: row.slice_ref(key), written, previous, is_marked })
+            Some(ChangeRow { at, key, written, previous, is_marked })
         };
 
         read().ok_or_else(|| corrupt("changes", id))
@@ -326,12 +374,13 @@ impl Change {
 /// The prefix of all rows of a key in `marks`.
 pub(crate) fn escape(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 2 + Change::LENGTH);
-    for byte in key {
-        out.push(*byte);
-        if *byte == 0 {
-            out.push(0xff);
-        }
+    let mut copied = 0;
+    for zero in memchr::memchr_iter(0, key) {
+        out.extend_from_slice(&key[copied..=zero]);
+        out.push(0xff);
+        copied = zero + 1;
     }
+    out.extend_from_slice(&key[copied..]);
     out.extend_from_slice(&[0, 1]);
     out
 }
@@ -343,24 +392,31 @@ pub(crate) fn mark_key(key: &[u8], at: Change) -> Bytes {
     out.into()
 }
 
-/// Decodes a row of `marks`.
-pub(crate) fn decode_mark(row_key: &[u8], row: &[u8]) -> Result<(Bytes, Mark), StorageError> {
+/// The key that [`escape`] turns into `escaped`.
+pub(crate) fn unescape(escaped: &[u8]) -> Result<Bytes, StorageError> {
     let read = || {
-        let (escaped, at) = row_key.split_at_checked(row_key.len().checked_sub(12)?)?;
-        let escaped = escaped.strip_suffix(&[0, 1])?;
-
-        let mut key = Vec::with_capacity(escaped.len());
-        let mut bytes = escaped.iter();
-        while let Some(byte) = bytes.next() {
-            key.push(*byte);
-            if *byte == 0 && bytes.next() != Some(&0xff) {
-                return None;
-            }
+        let mut rest = escaped.strip_suffix(&[0, 1])?;
+        let mut key = Vec::with_capacity(rest.len());
+        while let Some(zero) = memchr::memchr(0, rest) {
+            key.extend_from_slice(&rest[..=zero]);
+            rest = rest[zero + 1..].strip_prefix(&[0xff])?;
         }
-        let create = i64::from_be_bytes(row.try_into().ok()?);
-        Some((Bytes::from(key), Mark { at: Change::decode(at)?, create }))
+        key.extend_from_slice(rest);
+        Some(key.into())
     };
+    read().ok_or_else(|| corrupt("marks", escaped))
+}
 
+/// Decodes a row of `marks`, but leaves the key escaped.
+pub(crate) fn split_mark<'a>(
+    row_key: &'a [u8],
+    row: &[u8],
+) -> Result<(&'a [u8], Mark), StorageError> {
+    let read = || {
+        let (escaped, at) = row_key.split_last_chunk::<{ Change::LENGTH }>()?;
+        let create = i64::from_be_bytes(row.try_into().ok()?);
+        escaped.ends_with(&[0, 1]).then_some((escaped, Mark { at: Change::decode(at)?, create }))
+    };
     read().ok_or_else(|| corrupt("marks", row_key))
 }
 
@@ -397,7 +453,7 @@ pub(crate) fn old_version(
     let end = [prefix.as_slice(), &[0xff; Change::LENGTH]].concat();
     let mark = view.scan(MARKS, &start, Some(&end), Order::Ascending).next().transpose()?;
     let first = match mark {
-        Some((id, row)) => Some(decode_mark(&id, &row)?.1),
+        Some((id, row)) => Some(split_mark(&id, &row)?.1),
         None => newest.map(Version::as_mark),
     };
     first.map_or(Ok(None), |first| follow_changes(view, first, after))
@@ -412,7 +468,7 @@ pub(crate) fn last_mark(
 ) -> Result<Option<Change>, StorageError> {
     let end = mark_key(key, Change::first_of(revision + 1));
     let mark = view.scan(MARKS, &escape(key), Some(&end), Order::Descending).next().transpose()?;
-    mark.map(|(id, row)| Ok(decode_mark(&id, &row)?.1.at)).transpose()
+    mark.map(|(id, row)| Ok(split_mark(&id, &row)?.1.at)).transpose()
 }
 
 /// Reads a change that must exist.
@@ -460,6 +516,25 @@ pub(crate) fn changes<'a>(
     })
 }
 
+/// The keys of a range with their current versions, in ascending order.
+pub(crate) struct LatestScan<'a>(Box<dyn Cursor + 'a>);
+
+impl<'a> LatestScan<'a> {
+    pub(crate) fn new(view: &'a dyn StateView, start: &[u8], end: Option<&[u8]>) -> Self {
+        LatestScan(view.cursor(LATEST, start, end))
+    }
+}
+
+impl Iterator for LatestScan<'_> {
+    type Item = Result<(Bytes, Version), StorageError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        Some(self.0.next().transpose()?.and_then(|(key, row)| {
+            Ok((Bytes::copy_from_slice(key), Version::parse(row)?.map(Bytes::copy_from_slice)))
+        }))
+    }
+}
+
 /// Reads a row of `latest`.
 pub(crate) fn read_latest(
     row: Result<(Bytes, Bytes), StorageError>,
@@ -480,6 +555,7 @@ fn put_varint(out: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Decodes a revision and a sub-revision from the start of `bytes`, and advances `bytes` past them.
+#[inline]
 fn take_change(bytes: &mut &[u8]) -> Option<Change> {
     let main = take_varint(bytes)? as i64;
     let sub = u32::try_from(take_varint(bytes)?).ok()?;
@@ -487,18 +563,15 @@ fn take_change(bytes: &mut &[u8]) -> Option<Change> {
 }
 
 /// Consumes a varint from the front. Returns `None` if it is truncated or overflows.
+#[inline]
 pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0u64;
     for (position, byte) in bytes.iter().enumerate().take(10) {
-        let bits = u64::from(byte & 0x7f);
-        let shifted = bits.checked_shl(7 * position as u32)?;
-        if shifted >> (7 * position) != bits {
-            return None;
-        }
-        number |= shifted;
+        number |= u64::from(byte & 0x7f) << (7 * position);
         if byte & 0x80 == 0 {
             *bytes = &bytes[position + 1..];
-            return Some(number);
+            // The tenth byte has room for only one bit.
+            return (position < 9 || *byte <= 1).then_some(number);
         }
     }
     None
@@ -507,6 +580,11 @@ pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    fn decode_mark(row_key: &[u8], row: &[u8]) -> Result<(Bytes, Mark), StorageError> {
+        let (escaped, mark) = split_mark(row_key, row)?;
+        Ok((unescape(escaped)?, mark))
+    }
 
     fn version() -> Version {
         let written = Change { main: 300, sub: 2 };
@@ -619,7 +697,8 @@ mod tests {
 
     #[test]
     fn incomplete_or_too_large_varints_are_rejected() {
-        for bytes in [&[][..], &[0x80], &[0xff; 9], &[0xff; 10], &[0xff; 11]] {
+        let too_large = [&[0xff; 9][..], &[2]].concat();
+        for bytes in [&[][..], &[0x80], &[0xff; 9], &[0xff; 10], &[0xff; 11], &too_large] {
             assert_eq!(take_varint(&mut &*bytes), None, "{bytes:?}");
         }
     }

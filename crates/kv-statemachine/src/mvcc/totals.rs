@@ -8,7 +8,7 @@
 //! reading them. The state machine has the old row at hand, so it keeps the totals, and commits
 //! them with the rows (docs/adr/0008-degraded-members.md).
 
-use balsa_raft_storage::{Keyspace, Order, StateView, StorageError};
+use balsa_raft_storage::{Keyspace, StateView, StorageError};
 use bytes::{Buf, BufMut, BytesMut};
 use twox_hash::XxHash3_128;
 
@@ -79,9 +79,9 @@ impl RowTotals {
     /// from the running checksum. The result is 0 unless a row was lost or altered.
     pub(crate) fn latest_deviation(&self, view: &dyn StateView) -> Result<u64, StorageError> {
         let mut deviation = self.latest_checksum;
-        for row in view.scan(LATEST, &[], None, Order::Ascending) {
-            let (key, row) = row?;
-            deviation = deviation.wrapping_sub(row_hash(&key, &row));
+        let mut rows = view.cursor(LATEST, &[], None);
+        while let Some((key, row)) = rows.next()? {
+            deviation = deviation.wrapping_sub(row_hash(key, row));
         }
         Ok(deviation)
     }

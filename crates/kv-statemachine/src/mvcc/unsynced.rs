@@ -18,7 +18,9 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use balsa_raft_core::Index;
-use balsa_raft_storage::{Keyspace, Mutation, Order, Scan, StateView, StorageError};
+use balsa_raft_storage::{
+    Cursor, Keyspace, Mutation, Order, Scan, ScanCursor, StateView, StorageError,
+};
 use bytes::Bytes;
 use rpds::RedBlackTreeMapSync;
 
@@ -157,6 +159,20 @@ impl StateView for UnsyncedView {
         let rows = self.rows[usize::from(space.0)].range::<Bytes, _>((first, last));
         let changed = rows.map(|(key, (_, value))| (key, value));
         merge(self.stored.scan(space, start, end, order), Box::new(changed), order)
+    }
+
+    fn cursor<'a>(
+        &'a self,
+        space: Keyspace,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Box<dyn Cursor + 'a> {
+        let rows = &self.rows[usize::from(space.0)];
+        let first = rows.range(Bytes::copy_from_slice(start)..).next();
+        if first.is_some_and(|(key, _)| end.is_none_or(|end| key[..] < *end)) {
+            return Box::new(ScanCursor::new(self, space, start, end));
+        }
+        self.stored.cursor(space, start, end)
     }
 
     fn disk_bytes(&self, space: Keyspace, start: &[u8], end: Option<&[u8]>) -> u64 {

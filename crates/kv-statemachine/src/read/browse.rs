@@ -23,8 +23,9 @@ use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 use memchr::memmem::Finder;
 
+use crate::mvcc::budget::BudgetedView;
 use crate::mvcc::rows::{Version, last_mark};
-use crate::mvcc::snapshot::{BudgetedView, ExaminedKeys, Snapshot};
+use crate::mvcc::snapshot::{ExaminedKeys, Snapshot};
 use crate::read::view::KvView;
 use crate::types::auth::Caller;
 use crate::types::error::{KvError, ReadError};
@@ -161,7 +162,7 @@ impl KvView {
     ) -> Result<Level, ReadError> {
         // Bypass the cache of counts for paginated listings, so that the directory counts do not
         // evict its entries.
-        let snapshot = Snapshot { pages: None, ..self.snapshot() };
+        let snapshot = Snapshot { pages: None, listed: None, ..self.snapshot() };
         let revision = snapshot.resolve(cursor.revision)?;
 
         let mut level = Level { keys: scope.count(snapshot, revision)?, ..Level::default() };
@@ -210,7 +211,7 @@ impl KvView {
         cursor: &Cursor,
         memory: &mut Meter,
     ) -> Result<SearchStep, ReadError> {
-        let snapshot = Snapshot { pages: None, ..self.snapshot() };
+        let snapshot = Snapshot { pages: None, listed: None, ..self.snapshot() };
         let revision = snapshot.resolve(cursor.revision)?;
 
         let counted = BudgetedView::unlimited(snapshot.view);

@@ -5,10 +5,15 @@
 
 use std::sync::Arc;
 
-use balsa_raft_storage::{Keyspace, Order, Scan, StateView, StorageError};
+use balsa_raft_storage::{BorrowedRow, Cursor, Keyspace, Order, Scan, StateView, StorageError};
 use bytes::Bytes;
 
 use crate::read::view::KvView;
+use crate::types::limits::READ_ROW_OVERHEAD;
+
+/// A cursor checks for cancellation each time it has read this many bytes, which is at most 32 rows.
+/// A check can cost as much as reading a small row.
+const CHECK_INTERVAL_BYTES: u64 = 32 * READ_ROW_OVERHEAD;
 
 impl KvView {
     /// Returns a view of the same state whose reads fail with a [`StorageError`] once
@@ -35,10 +40,14 @@ struct CancellableView<F> {
 impl<F: Fn() -> bool> CancellableView<F> {
     fn check(&self) -> Result<(), StorageError> {
         if (self.is_cancelled)() {
-            return Err(StorageError::Missing { what: "the rest of a cancelled read".to_owned() });
+            return Err(cancelled());
         }
         Ok(())
     }
+}
+
+fn cancelled() -> StorageError {
+    StorageError::Missing { what: "the rest of a cancelled read".to_owned() }
 }
 
 impl<F: Fn() -> bool + Send + Sync> StateView for CancellableView<F> {
@@ -70,7 +79,43 @@ impl<F: Fn() -> bool + Send + Sync> StateView for CancellableView<F> {
         Box::new(self.view.scan(space, start, end, order).map(|row| self.check().and(row)))
     }
 
+    fn cursor<'a>(
+        &'a self,
+        space: Keyspace,
+        start: &[u8],
+        end: Option<&[u8]>,
+    ) -> Box<dyn Cursor + 'a> {
+        let rows = self.check().map(|()| self.view.cursor(space, start, end)).ok();
+        Box::new(CancellableCursor { view: self, rows, unchecked_bytes: 0 })
+    }
+
     fn disk_bytes(&self, space: Keyspace, start: &[u8], end: Option<&[u8]>) -> u64 {
         self.view.disk_bytes(space, start, end)
+    }
+}
+
+struct CancellableCursor<'a, F> {
+    view: &'a CancellableView<F>,
+    /// `None` if the read was cancelled before the cursor was opened.
+    rows: Option<Box<dyn Cursor + 'a>>,
+    unchecked_bytes: u64,
+}
+
+impl<F: Fn() -> bool> Cursor for CancellableCursor<'_, F> {
+    fn next(&mut self) -> Result<Option<BorrowedRow<'_>>, StorageError> {
+        let row = self.rows.as_mut().ok_or_else(cancelled)?.next()?;
+        let bytes = row.map_or(0, |(key, value)| key.len() + value.len());
+        self.unchecked_bytes += READ_ROW_OVERHEAD + bytes as u64;
+        if self.unchecked_bytes >= CHECK_INTERVAL_BYTES {
+            self.unchecked_bytes = 0;
+            self.view.check()?;
+        }
+        Ok(row)
+    }
+
+    fn seek(&mut self, key: &[u8]) {
+        if let Some(rows) = &mut self.rows {
+            rows.seek(key);
+        }
     }
 }

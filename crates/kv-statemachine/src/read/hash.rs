@@ -9,11 +9,12 @@ use twox_hash::XxHash3_128;
 use crate::codec::backup as codec;
 use crate::mvcc::bulk::HistoryScan;
 use crate::mvcc::rows::{Change, ChangeRow, LATEST, LEASES, Version, changes};
+use crate::mvcc::snapshot::Snapshot;
 use crate::read::view::KvView;
 use crate::types::error::{KvError, ReadError};
 use crate::types::ids::Revision;
 use crate::types::request::KeyRange;
-use crate::types::response::{HashKv, KeyValue, StateHash};
+use crate::types::response::{HashKv, StateHash};
 
 /// Rows are hashed in chunks of at least this many bytes. The CRC is much slower on short inputs.
 const CHUNK_BYTES: usize = 16 << 10;
@@ -133,35 +134,30 @@ fn add_history(
     let compact_revision = view.compact_revision();
     let mut history = HistoryScan::with_values(rows, &view.applied, revisions);
 
+    let on_disk = Snapshot { listed: None, ..view.snapshot() };
     let everything = KeyRange::from_key(Bytes::from_static(b"\0"));
     if *revisions.start() <= compact_revision
-        && view.snapshot().keys(&everything, last_revision)?.next().transpose()?.is_some()
+        && on_disk.first_keys(&everything, last_revision, 1)?.next().transpose()?.is_some()
     {
         history = history.omit_ended_by(last_revision);
     }
 
     let mut chunk = Vec::with_capacity(2 * CHUNK_BYTES);
-    for change in history {
-        let ChangeRow { at, key, written, .. } = change?;
-        if let Some(keyless) = keyless.take_if(|keyless| *keyless < at) {
+    history.visit(|change| {
+        if let Some(keyless) = keyless.take_if(|keyless| *keyless < change.at) {
             codec::put_change(&mut chunk, keyless, false);
         }
-        if written.is_none() && at.main == compact_revision {
-            continue;
+        if change.is_deletion() && change.at.main == compact_revision {
+            return;
         }
 
-        codec::put_change(&mut chunk, at, written.is_none());
-        let kv = match written {
-            Some(version) => version.to_kv(rows, &key)?,
-            None => KeyValue { key, ..KeyValue::default() },
-        };
-        codec::put_key_value(&mut chunk, kv);
-
+        codec::put_change(&mut chunk, change.at, change.is_deletion());
+        codec::put_key_value(&mut chunk, change);
         if chunk.len() >= CHUNK_BYTES {
             hash.add(&chunk);
             chunk.clear();
         }
-    }
+    })?;
 
     if let Some(keyless) = keyless {
         codec::put_change(&mut chunk, keyless, false);

@@ -21,6 +21,7 @@ use crate::mvcc::range::{select, visit_range};
 use crate::mvcc::rows::Version;
 use crate::types::error::{KvError, ReadError};
 use crate::types::ids::Revision;
+use crate::types::limits::READ_ROW_OVERHEAD;
 use crate::types::request::{RangeRequest, SortOrder, SortTarget};
 use crate::types::response::{KeyValue, RangeResponse};
 
@@ -126,7 +127,10 @@ impl KvView {
         let mut part = ListPart::new(part_bytes);
         let mut rest = cursor.clone();
 
-        for found in snapshot.keys(&request.range, revision)? {
+        let mean_bytes = READ_ROW_OVERHEAD + cursor.encoded_bytes / cursor.keys;
+        let expected_keys = cursor.keys.min(part_bytes / mean_bytes + 2);
+
+        for found in snapshot.first_keys(&request.range, revision, expected_keys as usize)? {
             let (key, version) = found?;
             let Some(version) = select(version, request) else { continue };
 

@@ -13,12 +13,14 @@ use crate::exec::measure::measure;
 use crate::exec::response::read_deferred;
 use crate::exec::txn::read_txn;
 use crate::exec::writer::Writer;
+use crate::mvcc::budget::{BudgetedView, ReadBudget};
 use crate::mvcc::counts::KeyCounts;
+use crate::mvcc::listed::ListedRanges;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::pages::PageCounts;
 use crate::mvcc::range::range;
 use crate::mvcc::rows::{LATEST, MARKS};
-use crate::mvcc::snapshot::{BudgetedView, ReadBudget, Snapshot};
+use crate::mvcc::snapshot::Snapshot;
 use crate::read::hash::{self, HashPart, LargeValues};
 use crate::state::alarms::Alarms;
 use crate::state::auth::AuthState;
@@ -51,6 +53,7 @@ pub struct KvView {
     pub(crate) auth: AuthState,
     pub(crate) standby: Option<Arc<StandbyState>>,
     pub(crate) pages: Arc<PageCounts>,
+    pub(crate) listed: Arc<ListedRanges>,
 }
 
 impl fmt::Debug for KvView {
@@ -239,8 +242,20 @@ impl KvView {
 
     /// Runs any read, but aborts it and returns `None` once it has read more than `bytes` of rows.
     pub fn if_small<T>(&self, bytes: u64, read: impl FnOnce(&KvView) -> T) -> Option<T> {
+        self.if_small_or(bytes, || false, read)
+    }
+
+    /// Like [`KvView::if_small`], but calls `may_exceed` before it aborts the read. If that returns
+    /// true, the read continues without a limit.
+    pub fn if_small_or<T>(
+        &self,
+        bytes: u64,
+        may_exceed: impl Fn() -> bool + Send + Sync + 'static,
+        read: impl FnOnce(&KvView) -> T,
+    ) -> Option<T> {
         let budget = ReadBudget::new(bytes);
-        let view = Arc::new(BudgetedView::new(Arc::clone(&self.view), budget, READ_ROW_OVERHEAD));
+        let view = BudgetedView::new(Arc::clone(&self.view), budget, READ_ROW_OVERHEAD);
+        let view = Arc::new(view.unless(may_exceed));
         let result = read(&KvView { view: view.clone(), ..self.clone() });
         (!view.is_exceeded()).then_some(result)
     }
@@ -434,6 +449,7 @@ impl KvView {
             revision: self.applied.revision,
             compact_revision: self.applied.compact_revision,
             pages: Some(&self.pages),
+            listed: Some(&self.listed),
             cut: None,
         }
     }

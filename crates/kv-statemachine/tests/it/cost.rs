@@ -3,8 +3,9 @@
 use balsa_kv_statemachine::backup::Exporter;
 use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KvView, Operation, PutRequest, RangeRequest,
-    RangeResponse, RequestOp, Revision, SortOrder, SortTarget, TxnRequest,
+    RangeResponse, RequestOp, ResponseOp, Revision, SortOrder, SortTarget, TxnRequest,
 };
+use balsa_raft_core::Random;
 use bytes::Bytes;
 
 use crate::support::Node;
@@ -255,7 +256,7 @@ fn the_pages_of_a_list_do_not_get_slower_with_the_changes_since() {
 }
 
 #[test]
-fn a_cancelled_read_ends_at_the_next_row_even_if_it_skips_all_rows() {
+fn a_cancelled_read_ends_within_a_few_rows_even_if_it_skips_all_rows() {
     let mut node = Node::new();
     node.run_all((0..500).map(|n| Operation::Put(PutRequest::new(format!("k{n}"), "v"))));
     let all = RangeRequest::new(KeyRange::prefix("k"));
@@ -276,7 +277,7 @@ fn a_cancelled_read_ends_at_the_next_row_even_if_it_skips_all_rows() {
         let store = node.store.clone();
         let cancelled_at = store.reads() + 100;
         assert!(!read(&node.view().cancellable(move || store.reads() >= cancelled_at)), "{number}");
-        assert!(node.store.reads() <= cancelled_at + 1, "read {number} went on");
+        assert!(node.store.reads() <= cancelled_at + 32, "read {number} went on");
     }
 }
 
@@ -361,4 +362,221 @@ fn a_read_at_an_old_revision_looks_up_no_key_that_did_not_exist_then() {
     let seeks = node.store.seeks() - before;
     assert_eq!(response.count, 1);
     assert!(seeks <= 5, "{seeks} seeks");
+}
+
+fn put_all(node: &mut Node, keys: impl Iterator<Item = String>) {
+    let puts: Vec<_> = keys.map(|key| RequestOp::Put(PutRequest::new(key, "v"))).collect();
+    for puts in puts.chunks(128) {
+        node.run(Operation::Txn(TxnRequest { success: puts.to_vec(), ..TxnRequest::default() }));
+    }
+}
+
+fn numbered(prefix: &str, count: usize) -> impl Iterator<Item = String> {
+    (0..count).map(move |n| format!("{prefix}{n:05}"))
+}
+
+#[test]
+fn no_page_costs_more_after_a_bulk_change() {
+    fn delete(node: &mut Node, prefix: &'static str) {
+        let range = KeyRange::prefix(prefix);
+        node.run(Operation::DeleteRange(DeleteRangeRequest { range, prev_kv: false }));
+    }
+    let bulk_changes: [fn(&mut Node); 3] = [
+        |node| delete(node, "k"),
+        |node| delete(node, "other"),
+        |node| put_all(node, numbered("k", 10_000)),
+    ];
+
+    for (number, bulk_change) in bulk_changes.into_iter().enumerate() {
+        let mut node = Node::new();
+        put_all(&mut node, numbered("k", 10_000).chain(numbered("other", 10_000)));
+        let mut request = RangeRequest { limit: 500, ..RangeRequest::new(KeyRange::prefix("k")) };
+        let (mut page, _) = cost_of(&node, &request);
+        request.revision = page.revision;
+        bulk_change(&mut node);
+
+        for pages in 1..20 {
+            request.range.key = [&page.kvs[499].key[..], b"\0"].concat().into();
+            let rows;
+            (page, rows) = cost_of(&node, &request);
+            assert_eq!(page.count, 10_000 - 500 * pages);
+            assert!(rows < 5 * 500, "change {number}: {rows} rows for page {pages}");
+        }
+
+        // Without an earlier page, the count scans the range, but looks up no key.
+        let count =
+            RangeRequest { count_only: true, range: KeyRange::between("k", "m"), ..request };
+        let before = node.store.seeks();
+        assert_eq!(cost_of(&node, &count).0.count, 10_000);
+        let seeks = node.store.seeks() - before;
+        assert!(seeks < 10, "change {number}: {seeks} seeks for a count");
+    }
+}
+
+#[test]
+fn two_clients_that_list_at_one_revision_both_keep_their_counts() {
+    let mut node = Node::new();
+    put_all(&mut node, numbered("k", 10_000));
+    let revision = Revision(node.view().revision());
+    put_all(&mut node, numbered("other", 10_000));
+
+    let rows_of_page = |page: i64| {
+        let range = KeyRange::between(format!("k{:05}", 100 * page), "l");
+        let request = RangeRequest { limit: 100, revision, ..RangeRequest::new(range) };
+        let (response, rows) = cost_of(&node, &request);
+        assert_eq!(response.count, 10_000 - 100 * page);
+        rows
+    };
+    rows_of_page(50);
+    rows_of_page(0);
+    for page in (1..10).flat_map(|page| [50 + page, page]) {
+        let rows = rows_of_page(page);
+        assert!(rows < 120, "{rows} rows for page {page}");
+    }
+}
+
+/// Each key takes two seeks in `marks`. Following its links would take about five more.
+#[test]
+fn an_old_list_of_busy_keys_finds_their_versions_in_one_pass() {
+    let mut node = Node::new();
+    let mut revision = Revision::NONE;
+    for round in 1..=200 {
+        put_all(&mut node, numbered("k", 100));
+        if round == 99 {
+            revision = Revision(node.view().revision());
+        }
+    }
+
+    let before = node.store.seeks();
+    let request = RangeRequest { revision, ..RangeRequest::new(KeyRange::prefix("k")) };
+    let (response, _) = cost_of(&node, &request);
+    let seeks = node.store.seeks() - before;
+    assert_eq!(Vec::from_iter(response.kvs.iter().map(|kv| kv.version)), [99; 100]);
+    assert!(seeks <= 2 * 100 + 10, "{seeks} seeks");
+}
+
+/// Covers batches whose keys are found by reading forwards, by following links, and by both.
+#[test]
+fn old_lists_of_many_keys_equal_what_was_listed_then() {
+    for seed in 0..4 {
+        let mut random = Random::new(seed);
+        let mut node = Node::new();
+        let all = RangeRequest::new(KeyRange::prefix("k"));
+        let mut lists = Vec::new();
+        for _ in 0..20 {
+            let keys = 1 + random.below(300);
+            node.run_all((0..random.below(800)).map(|_| {
+                let key = format!("k{:03}", random.below(keys));
+                match random.below(10) {
+                    0 => Operation::DeleteRange(DeleteRangeRequest {
+                        range: KeyRange::single(key),
+                        prev_kv: false,
+                    }),
+                    kind if kind <= 2 * seed => Operation::Put(PutRequest::new("other", "")),
+                    _ => Operation::Put(PutRequest::new(key, vec![7; random.below(300) as usize])),
+                }
+            }));
+            lists.push(node.view().range(&all).unwrap());
+        }
+
+        for list in lists {
+            for limit in [0, 40] {
+                let request = RangeRequest { revision: list.revision, limit, ..all.clone() };
+                let old = node.view().range(&request).unwrap();
+                let expected = list.kvs.iter().take(if limit == 0 { usize::MAX } else { 40 });
+                assert!(old.kvs.iter().eq(expected), "seed {seed}: {request:?}");
+                assert_eq!(old.count, list.count, "seed {seed}: {request:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn a_hash_after_a_compaction_does_not_look_up_each_key() {
+    let mut node = Node::new();
+    put_all(&mut node, numbered("k", 5000));
+    let revision = Revision(node.view().revision());
+    node.run(Operation::Compact(CompactRequest { revision }));
+    node.finish_compaction();
+    put_all(&mut node, numbered("other", 1));
+    assert_bulk_reads_within(&node, 15_100, 30);
+}
+
+#[test]
+fn a_listed_range_is_read_again_from_memory_and_the_changes_since() {
+    let mut node = Node::new();
+    put_all(&mut node, numbered("k", 1000));
+    let all = RangeRequest::new(KeyRange::prefix("k"));
+    assert_eq!(cost_of(&node, &all).1, 1000);
+
+    put_all(&mut node, numbered("k", 10).chain(numbered("other", 10)));
+    assert_eq!(cost_of(&node, &RangeRequest { keys_only: true, ..all.clone() }).1, 20);
+    let part = RangeRequest { limit: 10, ..RangeRequest::new(KeyRange::prefix("k001")) };
+    let (page, rows) = cost_of(&node, &part);
+    assert_eq!((page.kvs.len(), page.count, rows), (10, 100, 0));
+
+    // A hash reads the history and `latest` from the store.
+    let before = node.store.reads();
+    node.view().hash_kv(0).unwrap();
+    assert!(node.store.reads() - before >= 1020 + 1010);
+
+    // Many changes cost one attempt to catch up, and a scan.
+    put_all(&mut node, numbered("other", 10_000));
+    let (list, rows) = cost_of(&node, &all);
+    assert!(list.count == 1000 && rows < 3100, "{rows} rows");
+}
+
+#[test]
+fn the_copies_of_listed_ranges_are_bounded() {
+    let mut node = Node::new();
+    let prefixes = ["a", "b", "c", "d", "e"];
+    put_all(&mut node, prefixes.iter().flat_map(|prefix| numbered(prefix, 5000)));
+    let rows =
+        |prefix: &str| cost_of(&node, &RangeRequest::new(KeyRange::prefix(prefix.to_owned()))).1;
+
+    assert_eq!(prefixes.map(rows), [5000; 5]);
+    assert_eq!(["e", "d", "c", "a"].map(rows), [0, 0, 0, 5000]);
+    let everything = RangeRequest::new(KeyRange::from_key("a"));
+    assert_eq!([(); 2].map(|()| cost_of(&node, &everything).1), [25_000; 2]);
+}
+
+/// A transaction never reads from the copies, so it shows what the store holds.
+#[test]
+fn lists_from_memory_equal_those_from_the_store() {
+    let mut random = Random::new(1);
+    let mut node = Node::new();
+    let mut old_view = node.view();
+    for step in 0..400 {
+        let key = |random: &mut Random| format!("k{:03}", random.below(600));
+        let changes = if step % 50 == 0 { 1500 } else { random.below(20) };
+        node.run_all((0..changes).map(|_| {
+            if random.one_in(4) {
+                let range = KeyRange::single(key(&mut random));
+                return Operation::DeleteRange(DeleteRangeRequest { range, prev_kv: false });
+            }
+            Operation::Put(PutRequest::new(key(&mut random), vec![7; random.below(300) as usize]))
+        }));
+        if random.one_in(20) {
+            let revision = Revision(node.view().revision());
+            node.run(Operation::Compact(CompactRequest { revision }));
+            node.finish_compaction();
+        }
+
+        for view in [node.view(), old_view.clone()] {
+            let range = match random.below(3) {
+                0 => KeyRange::prefix("k"),
+                1 => KeyRange::from_key(key(&mut random)),
+                _ => KeyRange::between(key(&mut random), key(&mut random)),
+            };
+            let limit = if random.one_in(3) { 50 } else { 0 };
+            let count_only = random.one_in(5);
+            let request = RangeRequest { limit, count_only, ..RangeRequest::new(range) };
+            let listed = ResponseOp::Range(view.range(&request).unwrap());
+            let txn = TxnRequest { success: vec![RequestOp::Range(request)], ..Default::default() };
+            assert!(view.txn(&txn).unwrap().responses == [listed], "step {step}");
+        }
+        if random.one_in(5) {
+            old_view = node.view();
+        }
+    }
 }
