@@ -1,7 +1,7 @@
 //! Reads, within the client's share of the threads and of the memory for responses.
 //!
 //! The size of a read is not known in advance, and a thread must never block while waiting for
-//! memory. A read therefore starts small, and is retried if it turns out to need more time or more
+//! memory. A read therefore starts small, and is retried if it has to wait for more time or more
 //! memory:
 //!
 //! ```text
@@ -11,9 +11,11 @@
 //!                       release everything, wait for twice as much, and start again
 //! ```
 //!
-//! Small reads therefore never queue behind large reads. A lookup of a few single keys needs no
-//! thread at all, and runs on the caller's own task. If the caller cancels a read, its thread stops
-//! at the next row.
+//! Small reads therefore never queue behind large reads. If a quick read becomes long while there is
+//! room for another long read, it only exchanges its permit, and keeps what it has read.
+//!
+//! A lookup of a few single keys needs no thread at all, and runs on the caller's own task. If the
+//! caller cancels a read, its thread stops within a few rows.
 //!
 //! Long reads run at normal thread priority, because a lower priority would also make them yield to
 //! other programs. Instead, they yield explicitly while this member has writes in flight; see
@@ -39,8 +41,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{Backend, Client, Consistency, Inner, Maintenance};
 use crate::error::Error;
 
-/// How many bytes of rows a read may scan on a thread for quick reads. Beyond this limit, it is
-/// restarted on a thread for long reads.
+/// How many bytes of rows a read may scan on a thread for quick reads. Beyond this limit, it
+/// counts as a long read.
 pub(super) const QUICK_READ_BYTES: u64 = 512 << 10;
 
 /// A transaction that looks up at most this many single keys is read on the caller's task.
@@ -255,16 +257,18 @@ impl Backend {
             let mut meter = self.meter(accounts.responses.acquire(bytes).await);
 
             let threads = if is_quick { &accounts.quick_reads } else { &accounts.long_reads };
-            let thread = threads.acquire(1).await;
+            let thread = Mutex::new(threads.acquire(1).await);
             let view = view.cloned().unwrap_or_else(|| self.inner.reader.view());
-            let view = if is_quick { view } else { self.inner.yielding(view) };
-            let (view, _caller) = while_caller_waits(view);
+            let (view, _caller) = while_caller_waits(self.inner.yielding(view));
 
+            let long_reads = accounts.long_reads.clone();
             let attempt = move || {
-                let _thread = thread;
                 let start = Instant::now();
                 let result = if is_quick {
-                    view.if_small(QUICK_READ_BYTES, |view| read(view, &mut meter))
+                    let become_long = move || {
+                        long_reads.try_acquire(1).map(|long| *lock(&thread) = long).is_some()
+                    };
+                    view.if_small_or(QUICK_READ_BYTES, become_long, |view| read(view, &mut meter))
                 } else {
                     Some(read(&view, &mut meter))
                 };
@@ -444,6 +448,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_quick_read_becomes_a_long_read_without_starting_again() {
+        let (service, _directory) = crate::service::tests::single_node().await;
+        let backend = Backend::from(service.client());
+        let accounts = backend.accounts.clone();
+        let attempts = AtomicU64::new(0);
+
+        let read = backend.scan(move |view, _| {
+            let attempt = attempts.fetch_add(1, Ordering::Relaxed);
+            let request = RangeRequest::new(KeyRange::prefix("k"));
+            for _ in 0..=balsa_kv_statemachine::limits::MAX_SCANS {
+                view.range(&request)?;
+            }
+            Ok((attempt, accounts.quick_reads.held(), accounts.long_reads.held()))
+        });
+        assert_eq!(read.await.expect("read").response, (0, 0, 1));
+        service.stop().await.expect("stop the node");
+    }
+
+    #[tokio::test]
     async fn a_long_read_ends_when_its_caller_is_gone() {
         let (service, _directory) = crate::service::tests::single_node().await;
         let backend = Backend::from(service.client());
@@ -452,14 +475,19 @@ mod tests {
         let scanning = sender.clone();
         let scan = backend.scan(move |view, _| read_forever(view, &scanning));
         let long_attempt = async {
-            for expected in ["started", "aborted", "started"] {
+            // The quick attempt cannot become a long read, and has to start again.
+            let long_reads = &backend.accounts.long_reads;
+            let busy = Vec::from_iter(std::iter::from_fn(|| long_reads.try_acquire(1)));
+            for expected in ["started", "aborted"] {
                 assert_eq!(reports.recv().await, Some(expected));
             }
+            drop(busy);
+            assert_eq!(reports.recv().await, Some("started"));
         };
         tokio::select! {
             biased;
-            _ = scan => panic!("the scan has ended by itself"),
             () = long_attempt => {}
+            _ = scan => panic!("the scan has ended by itself"),
         }
         assert_eq!(reports.recv().await, Some("aborted"));
 
