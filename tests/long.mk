@@ -20,7 +20,7 @@ BALSA ?= $(TARGET_DIR)/$(PROFILE)/balsa
 EARLIER ?=
 # Where it writes the pages and the charts, and how they describe the program. The commit is the last
 # that changed what is measured, so loads that run before and after a change of the documents have
-# one build. Cargo names a binary's directory after its profile. `make dist` links even a prebuilt
+# one build. Cargo names a binary's directory after its profile. `make dist` may link a prebuilt
 # RocksDB statically, so there only ROCKSDB_LIB_DIR tells.
 REPORT ?= $(if $(filter 1,$(SCALE)),docs,$(TARGET_DIR)/bench)
 MEASURED := crates proto tests/bench scripts/dist Cargo.*
