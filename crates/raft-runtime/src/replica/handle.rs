@@ -155,14 +155,16 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         Ok(())
     }
 
-    /// Waits until this node's own log has durably stored every entry that the node has applied.
+    /// Waits until this node's own log has durably stored every entry that the node knows to be
+    /// committed.
     /// Returns `false` if that takes so long that the disk counts as hung.
     ///
     /// A node whose disk is slow or hangs completes writes once the other members have stored them.
     pub async fn wait_for_own_disk(&self) -> bool {
         let deadline = self.runtime.environment().now() + HUNG_AFTER;
-        let applied = self.status().applied;
-        while self.status().durable < applied {
+        // The applied index would not do: a write's caller gets its response before that rises.
+        let committed = self.status().commit;
+        while self.status().durable < committed {
             if self.has_ended() || self.runtime.environment().now() >= deadline {
                 return false;
             }
