@@ -224,7 +224,8 @@ mod tests {
                 Selection::Everyday,
                 Selection::Large,
                 Selection::Aged,
-                Selection::Replicas
+                Selection::Replicas,
+                Selection::Tools
             ]
         );
         assert_eq!(loads("--loads 1gb,fixed-rate"), [Selection::Gigabyte, Selection::FixedRate]);
