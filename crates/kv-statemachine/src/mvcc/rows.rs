@@ -131,7 +131,10 @@ impl<'a> Version<&'a [u8]> {
         let lease = LeaseId(take_varint(&mut rest)? as i64);
         let value = match u32::try_from(take_varint(&mut rest)?).ok()? {
             0 => Value::Inline(rest),
-            bytes => rest.is_empty().then_some(Value::Separate { bytes })?,
+            bytes if bytes as usize > MAX_INLINE_BYTES && rest.is_empty() => {
+                Value::Separate { bytes }
+            }
+            _ => return None,
         };
         Some(Version { create, written, version, lease, value })
     }
@@ -614,6 +617,8 @@ mod tests {
     fn corrupt_rows_are_rejected() {
         let error = Version::decode(&Bytes::from_static(&[2, 0x80])).unwrap_err();
         assert!(error.to_string().contains("latest"), "{error}");
+        let small_but_separate = Bytes::from_static(&[2, 2, 0, 1, 0, 5]);
+        assert!(Version::decode(&small_but_separate).is_err());
         let row = Bytes::from_static(&[9]);
         assert!(ChangeRow::decode(&[0; 12], &row).is_err());
         assert!(ChangeRow::decode(&[0; 11], &Bytes::from_static(&[0])).is_err());
