@@ -85,6 +85,14 @@ pub(super) fn max_cpu_ratio(row: &str) -> Option<f64> {
     }
 }
 
+/// Whether the row reads old versions while the store has its long history.
+pub(super) fn reads_history(row: &str) -> bool {
+    matches!(
+        row.split_once(", "),
+        Some(("list at an old revision" | "HashKV", "aged" | "restarted"))
+    )
+}
+
 impl Runner<'_> {
     /// Runs the whole load.
     pub(super) async fn aged(&mut self) -> Result<(), CompareError> {

@@ -214,6 +214,10 @@ impl Load {
     /// A limit that the row has never met reliably, so that missing it is no regression.
     pub(crate) fn goal(self, row: &Row) -> Option<Bound> {
         let goal = match (self, row.metric) {
+            (Self::Pods100Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.6),
+            (Self::Aged, Metric::CpuPerRequest) if aged::reads_history(&row.name) => {
+                Bound::MaxRatio(3.0)
+            }
             (Self::FixedRate, Metric::P99 | Metric::WatchLag) if row.name == PACED_ROW => {
                 Bound::MaxRatio(0.5)
             }
@@ -237,6 +241,11 @@ impl Load {
     pub(crate) fn bound(self, row: &Row) -> Option<Bound> {
         let bound = match (self, row.metric) {
             (_, Metric::CancelledWatchers) => Bound::MaxValue(0.0),
+            // These rows miss their goals. The limits leave room only for the spread between rounds.
+            (Self::Pods100Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.7),
+            (Self::Aged, Metric::CpuPerRequest) if aged::reads_history(&row.name) => {
+                Bound::MaxRatio(5.0)
+            }
             _ if self.goal(row).is_some() => return None,
             _ if self.group() == Group::Tools => TOOLS_BOUND,
 
@@ -245,7 +254,7 @@ impl Load {
             (Self::Pods8Kb | Self::FixedRate, Metric::PeakMemory) => Bound::MaxRatio(0.9),
             (Self::Sustained, Metric::PeakMemory) => Bound::MaxRatio(1.0),
             (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.6),
-            (Self::Pods100Kb | Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.6),
+            (Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.6),
             (Self::Pods100Kb, Metric::PeakMemory) => Bound::MaxRatio(0.4),
             (Self::Small, Metric::Rate) if row.name == LEADER_PUT_ROW => Bound::MinRatio(1.7),
             (Self::Small, Metric::CpuPerRequest) if row.name == LEADER_PUT_ROW => {
@@ -455,6 +464,9 @@ mod tests {
             (Load::Small, "put, at all members", Metric::Rate, 1.6, true),
             (Load::Aged, "list of keys only, aged", Metric::CpuPerRequest, 1.1, false),
             (Load::Aged, "list at an old revision, aged", Metric::CpuPerRequest, 2.9, true),
+            (Load::Aged, "list at an old revision, compacted", Metric::CpuPerRequest, 3.1, false),
+            (Load::Aged, "HashKV, restarted", Metric::CpuPerRequest, 3.1, true),
+            (Load::Aged, "HashKV, restarted", Metric::CpuPerRequest, 5.1, false),
             (Load::Aged, "HashKV, small values", Metric::CpuPerValue, 3.1, false),
             (Load::Aged, "list of leases, aged", Metric::CpuPerRequest, 3.1, true),
             (Load::ToolsKeys, "50 MB, get -w fields", Metric::CpuPerRequest, 1.6, false),

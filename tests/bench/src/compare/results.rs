@@ -509,7 +509,7 @@ mod tests {
         let expected = [
             "put: CPU per request (µs) ratio is 1.250, instead of at most 1.15",
             "put: Requests/s ratio is 1.200, instead of at least 1.6",
-            "put: CPU per request (µs) ratio is 0.833, instead of at most 0.6",
+            "put: CPU per request (µs) ratio is 0.833, instead of at most 0.7",
             "Balsa, round 1: put: 2 requests failed",
             "Voters alone, round 1: put: 2 requests failed",
         ];

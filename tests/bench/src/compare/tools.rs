@@ -40,9 +40,9 @@ const KNOWN_GAPS: [&str; 9] = [
     ", backup restore",
     "100 keys, standby follow",
     "100 keys, top",
-    "100 keys, compaction, defrag",
     "100,000 keys, snapshot save",
     "100,000 keys, backup verify",
+    "50 MB, backup list, prune, download",
 ];
 
 #[derive(Clone, Copy)]
