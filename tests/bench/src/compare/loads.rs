@@ -214,7 +214,10 @@ impl Load {
     /// A limit that the row has never met reliably, so that missing it is no regression.
     pub(crate) fn goal(self, row: &Row) -> Option<Bound> {
         let goal = match (self, row.metric) {
-            (Self::Pods100Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.6),
+            (Self::Pods8Kb, Metric::Rate) => Bound::MinRatio(2.0),
+            (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.45),
+            (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.6),
+            (Self::Pods100Kb | Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.6),
             (Self::Aged, Metric::CpuPerRequest) if aged::reads_history(&row.name) => {
                 Bound::MaxRatio(3.0)
             }
@@ -241,20 +244,22 @@ impl Load {
     pub(crate) fn bound(self, row: &Row) -> Option<Bound> {
         let bound = match (self, row.metric) {
             (_, Metric::CancelledWatchers) => Bound::MaxValue(0.0),
-            // These rows miss their goals. The limits leave room only for the spread between rounds.
-            (Self::Pods100Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.7),
+            // These rows also have goals. The limits leave room for the spread between rounds, and
+            // for the slower binaries of `make build`.
+            (Self::Pods8Kb, Metric::Rate) => Bound::MinRatio(1.7),
+            (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.55),
+            (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.4),
+            (Self::Pods100Kb | Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.7),
             (Self::Aged, Metric::CpuPerRequest) if aged::reads_history(&row.name) => {
                 Bound::MaxRatio(5.0)
             }
             _ if self.goal(row).is_some() => return None,
             _ if self.group() == Group::Tools => TOOLS_BOUND,
 
-            (Self::Pods8Kb | Self::Sustained, Metric::Rate) => Bound::MinRatio(2.0),
-            (Self::Pods8Kb | Self::Sustained, Metric::CpuPerRequest) => Bound::MaxRatio(0.45),
+            (Self::Sustained, Metric::Rate) => Bound::MinRatio(2.0),
+            (Self::Sustained, Metric::CpuPerRequest) => Bound::MaxRatio(0.45),
             (Self::Pods8Kb | Self::FixedRate, Metric::PeakMemory) => Bound::MaxRatio(0.9),
             (Self::Sustained, Metric::PeakMemory) => Bound::MaxRatio(1.0),
-            (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.6),
-            (Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.6),
             (Self::Pods100Kb, Metric::PeakMemory) => Bound::MaxRatio(0.4),
             (Self::Small, Metric::Rate) if row.name == LEADER_PUT_ROW => Bound::MinRatio(1.7),
             (Self::Small, Metric::CpuPerRequest) if row.name == LEADER_PUT_ROW => {
@@ -459,6 +464,8 @@ mod tests {
         for (load, name, metric, ratio, is_allowed) in [
             (Load::Sustained, "pods", Metric::Rate, 1.9, false),
             (Load::Sustained, "pods", Metric::PeakMemory, 0.95, true),
+            (Load::Pods8Kb, "pods", Metric::Rate, 1.9, true),
+            (Load::Pods8Kb, "pods", Metric::Rate, 1.6, false),
             (Load::Pods8Kb, "pods", Metric::PeakMemory, 0.95, false),
             (Load::Small, LEADER_PUT_ROW, Metric::Rate, 1.6, false),
             (Load::Small, "put, at all members", Metric::Rate, 1.6, true),

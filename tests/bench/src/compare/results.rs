@@ -508,7 +508,7 @@ mod tests {
         results.add_round(Load::Pods8Kb, &earlier, [sample(80.0, &[]), sample(100.0, &[])]);
         let expected = [
             "put: CPU per request (µs) ratio is 1.250, instead of at most 1.15",
-            "put: Requests/s ratio is 1.200, instead of at least 1.6",
+            "put: Requests/s ratio is 1.200, instead of at least 1.4",
             "put: CPU per request (µs) ratio is 0.833, instead of at most 0.7",
             "Balsa, round 1: put: 2 requests failed",
             "Voters alone, round 1: put: 2 requests failed",
