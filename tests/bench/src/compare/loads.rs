@@ -244,8 +244,8 @@ impl Load {
     pub(crate) fn bound(self, row: &Row) -> Option<Bound> {
         let bound = match (self, row.metric) {
             (_, Metric::CancelledWatchers) => Bound::MaxValue(0.0),
-            // These rows also have goals. The limits leave room for the spread between rounds, and
-            // for the slower binaries of `make build`.
+            // These rows also have goals. These looser limits leave room for the spread between
+            // rounds.
             (Self::Pods8Kb, Metric::Rate) => Bound::MinRatio(1.7),
             (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.55),
             (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.4),
