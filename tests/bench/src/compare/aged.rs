@@ -85,8 +85,8 @@ pub(super) fn max_cpu_ratio(row: &str) -> Option<f64> {
     }
 }
 
-/// Whether the row reads old versions while the store has its long history.
-pub(super) fn reads_history(row: &str) -> bool {
+/// Whether Balsa does not reliably stay within [`max_cpu_ratio`] in this row.
+pub(super) fn misses_cpu_target(row: &str) -> bool {
     matches!(
         row.split_once(", "),
         Some(("list at an old revision" | "HashKV", "aged" | "restarted"))

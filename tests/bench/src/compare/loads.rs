@@ -218,7 +218,7 @@ impl Load {
             (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.45),
             (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.6),
             (Self::Pods100Kb | Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.6),
-            (Self::Aged, Metric::CpuPerRequest) if aged::reads_history(&row.name) => {
+            (Self::Aged, Metric::CpuPerRequest) if aged::misses_cpu_target(&row.name) => {
                 Bound::MaxRatio(3.0)
             }
             (Self::FixedRate, Metric::P99 | Metric::WatchLag) if row.name == PACED_ROW => {
@@ -250,7 +250,7 @@ impl Load {
             (Self::Pods8Kb, Metric::CpuPerRequest) => Bound::MaxRatio(0.55),
             (Self::Pods100Kb, Metric::Rate) => Bound::MinRatio(1.4),
             (Self::Pods100Kb | Self::FixedRate, Metric::CpuPerRequest) => Bound::MaxRatio(0.7),
-            (Self::Aged, Metric::CpuPerRequest) if aged::reads_history(&row.name) => {
+            (Self::Aged, Metric::CpuPerRequest) if aged::misses_cpu_target(&row.name) => {
                 Bound::MaxRatio(5.0)
             }
             _ if self.goal(row).is_some() => return None,
