@@ -81,5 +81,5 @@ pub use workers::{
 // The crates whose types appear in this crate's signatures.
 pub use {
     balsa_raft_core as raft_core, balsa_raft_driver as raft_driver, balsa_raft_net as raft_net,
-    balsa_raft_storage as raft_storage, bytes, tokio_util,
+    balsa_raft_storage as raft_storage, bytes, metrics, tokio_util,
 };

@@ -117,16 +117,16 @@ impl metrics::Recorder for Recorder {
     fn describe_histogram(&self, _: KeyName, _: Option<Unit>, _: SharedString) {}
 
     fn register_counter(&self, key: &Key, _: &Metadata<'_>) -> Counter {
-        self.register(key).map_or(Counter::noop(), Counter::from_arc)
+        self.register(key).map_or(Counter::noop(), |value| Counter::from_arc(value))
     }
 
     fn register_gauge(&self, key: &Key, _: &Metadata<'_>) -> Gauge {
-        self.register(key).map_or(Gauge::noop(), Gauge::from_arc)
+        self.register(key).map_or(Gauge::noop(), |value| Gauge::from_arc(value))
     }
 
     fn register_histogram(&self, key: &Key, _: &Metadata<'_>) -> Histogram {
         let count = self.register(key).map(|count| Arc::new(Count(count)));
-        count.map_or(Histogram::noop(), Histogram::from_arc)
+        count.map_or(Histogram::noop(), |count| Histogram::from_arc(count))
     }
 }
 
