@@ -62,8 +62,8 @@
 //! | `config` | the server's listeners and settings |
 //! | `open_files` | dividing the file descriptors between the node and its clients |
 //! | `auth` | authentication, per-method rules, JWTs, the audit log |
-//! | `metrics` | Prometheus metrics, also pushed over OTLP |
-//! | `otlp` | the OpenTelemetry collector, and tracing |
+//! | `metrics` | Prometheus metrics, also pushed over OTLP; the spans of calls |
+//! | `otlp` | the OpenTelemetry collector, and the export of spans |
 //! | `slow` | the log of slow requests |
 //! | `timeline` | the recent load, events and slow requests of all members |
 //! | `go_grpc` | grpc-go's header checks and error messages |
@@ -215,7 +215,7 @@ impl Server {
     /// Starts serving on the listeners.
     ///
     /// Pass the same `metrics` to the node builder's `observer`. The console can then show the
-    /// node's elections and log syncs, and traces include Raft's spans.
+    /// node's elections and log syncs.
     ///
     /// Until the node is [ready](Client::wait_until_ready), only probes, metrics and the console's
     /// files are served.
@@ -230,7 +230,9 @@ impl Server {
         options: &ServerConfig,
     ) -> Result<Server, ServeError> {
         let max_threads = Backend::from(client.clone()).memory_limit().max_api_threads();
-        let runtime = Builder::new_multi_thread()
+        let mut runtime = Builder::new_multi_thread();
+        Backend::from(client.clone()).cluster().replica().span().cover(&mut runtime);
+        let runtime = runtime
             .thread_name("balsa-api")
             .worker_threads(options.threads.clamp(1, max_threads))
             .enable_all()

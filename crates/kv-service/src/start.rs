@@ -8,6 +8,7 @@ use balsa_kv_statemachine::{
     Reply,
 };
 use balsa_raft_runtime::directory::{DataDir, Owner};
+use balsa_raft_runtime::telemetry::MemberSpan;
 use balsa_raft_runtime::{OpenedNode, Settings, StartError, StartReport, StartedNode, StateAccess};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{RawStateMachine, StateStore, StorageError};
@@ -91,6 +92,16 @@ impl KvService {
     ///
     /// A [`KvStartError`] says which step has failed. The node is then shut down.
     pub async fn start(
+        settings: Settings,
+        factory: impl StateFactory,
+        config: KvConfig,
+        until: StartUntil,
+    ) -> Result<KvService, KvStartError> {
+        let member = MemberSpan::new(&settings.name);
+        member.run(Box::pin(KvService::take_steps(settings, factory, config, until))).await
+    }
+
+    async fn take_steps(
         mut settings: Settings,
         factory: impl StateFactory,
         config: KvConfig,

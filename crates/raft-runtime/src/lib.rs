@@ -73,9 +73,10 @@ pub use start::{
     Availability, InitialState, LostTail, OpenedNode, RecoveredNode, StartReport, StartedNode,
     StateAccess,
 };
+pub use telemetry::{Span, Trace};
 pub use workers::{
-    CallError, Guard, Leadership, NoopObserver, Observer, Span, Trace, WorkerHandle, WorkerSet,
-    panic_message, yield_now,
+    CallError, Guard, Leadership, NoopObserver, Observer, WorkerHandle, WorkerSet, panic_message,
+    yield_now,
 };
 
 // The crates whose types appear in this crate's signatures.

@@ -13,6 +13,7 @@ use tokio::sync::oneshot;
 
 use crate::environment::{Environment, Executor, STACK_BYTES, TaskGroup};
 use crate::error::StartError;
+use crate::telemetry::MemberSpan;
 
 /// How long [`OwnedRuntime::end`] waits for threads that are busy.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
@@ -41,7 +42,9 @@ impl OwnedRuntime {
     /// aborts the process.
     pub async fn end(mut self) {
         let (sender, ended) = oneshot::channel::<()>();
+        let member = MemberSpan::current();
         let wait = move || {
+            let _member = member.enter();
             if let Some(runtime) = self.0.take() {
                 let start = Instant::now();
                 runtime.shutdown_timeout(END_TIMEOUT);
@@ -140,13 +143,17 @@ impl NodeRuntime {
             });
         }
 
-        let net = Builder::new_multi_thread()
+        let member = MemberSpan::current();
+        let mut net = Builder::new_multi_thread();
+        member.cover(&mut net);
+        let net = net
             .thread_name("balsa-net")
             .thread_stack_size(STACK_BYTES)
             .worker_threads(environment.cores().div_ceil(CORES_PER_NET_THREAD).min(MAX_NET_THREADS))
             .enable_all()
             .build();
         let mut pool = Builder::new_current_thread();
+        member.cover(&mut pool);
         pool.max_blocking_threads(READ_THREADS).thread_stack_size(STACK_BYTES);
         let read_threads = pool.thread_name("balsa-read").build();
 

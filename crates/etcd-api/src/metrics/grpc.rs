@@ -21,8 +21,8 @@ use prost_types::{FileDescriptorSet, MethodDescriptorProto};
 use tonic::Code;
 use tower_service::Service;
 
+use super::spans::CallSpan;
 use super::{LatencyHistogram, Metrics};
-use crate::otlp::CallSpan;
 
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
@@ -67,8 +67,8 @@ impl Metrics {
     ) -> CountedFuture<F> {
         let path = request.uri().path();
         let mut call = self.methods().get(path).map(CallRecord::start);
-        if let (Some(traces), Some(call)) = (&self.traces, &mut call) {
-            call.span = traces.start_call(path, request.headers()).map(Box::new);
+        if let Some(call) = &mut call {
+            call.span = CallSpan::start(self, path, request.headers());
         }
         CountedFuture { inner: serve(request), call }
     }
@@ -90,7 +90,7 @@ where
         let CountedFuture { inner, call } = &mut *self;
         let Ok(response) = ready!(match call.as_ref().and_then(|call| call.span.as_ref()) {
             None => Pin::new(inner).poll(context),
-            Some(span) => span.trace.enter(|| Pin::new(inner).poll(context)),
+            Some(call) => call.span.in_scope(|| Pin::new(inner).poll(context)),
         });
 
         let mut call = call.take();

@@ -16,6 +16,7 @@ mod grpc;
 mod operations;
 mod push;
 mod raft_names;
+mod spans;
 
 use std::fmt;
 use std::sync::Arc;
@@ -27,8 +28,8 @@ use balsa_http_server::ClientRegistry;
 use balsa_kv_service::server::Backend;
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
+use balsa_raft_runtime::Observer;
 use balsa_raft_runtime::telemetry::{Family, Registry, doubling};
-use balsa_raft_runtime::{Observer, Span};
 use balsa_sockets::tls::{Tls, TlsStatus};
 use metrics::{Counter, Histogram};
 
@@ -39,6 +40,7 @@ use crate::timeline::Timeline;
 pub(crate) use grpc::{CallCounter, CountedFuture, MethodRegistry};
 pub(crate) use operations::{KvMethod, OperationMetrics};
 pub use push::push_metrics;
+pub(crate) use spans::CALL_TARGET;
 
 /// The gRPC traffic between clients and a node, in bytes.
 #[derive(Debug, Default)]
@@ -96,7 +98,7 @@ pub enum MetricsLevel {
 ///
 /// Also register this `Metrics` as the node's
 /// [observer](balsa_raft_runtime::config::RuntimeConfig::observer). The console then shows the
-/// node's elections and log syncs, and the node's spans are sent to the trace collector.
+/// node's elections and log syncs.
 pub struct Metrics {
     registry: Registry,
     methods: MethodRegistry,
@@ -194,7 +196,7 @@ impl Metrics {
         self.tls.iter().map(|(port, tls)| (*port, tls.status()))
     }
 
-    /// Enables tracing for the server and the node that use these metrics.
+    /// Lets `traces` choose which calls get a span, and adds its counts to the metrics.
     pub fn with_traces(self, traces: Option<Arc<Traces>>) -> Metrics {
         Metrics { traces, ..self }
     }
@@ -352,14 +354,6 @@ impl Observer for Metrics {
         if worker == Worker::Log {
             self.log_syncs.record(took);
         }
-    }
-
-    fn wants_spans(&self) -> bool {
-        self.traces.is_some()
-    }
-
-    fn span(&self, span: &Span) {
-        self.traces.iter().for_each(|traces| traces.record(span));
     }
 }
 

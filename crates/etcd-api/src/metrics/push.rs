@@ -2,6 +2,9 @@
 //!
 //! The pushed metrics come from the same registries as `/metrics`, so they have the same names,
 //! labels and values. A counter becomes a cumulative sum; gauges and histograms keep their type.
+//!
+//! `opentelemetry-otlp` cannot send them. It exports only what the SDK's own instruments have
+//! recorded, and those accept no histogram whose buckets are already counted.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -19,10 +22,13 @@ use opentelemetry_proto::tonic::metrics::v1::{
 };
 use opentelemetry_proto::tonic::resource::v1::Resource;
 use tokio::time::MissedTickBehavior;
-use tonic::{Request, Status};
+use tonic::{Code, Request, Status};
 
 use super::Metrics;
-use crate::otlp::{Collector, Exporter};
+use crate::otlp::{Collector, Exporter, root_cause};
+
+/// The pause before each retry of a failed push.
+const RETRY_DELAYS_MS: [u64; 3] = [100, 200, 400];
 
 /// Pushes all metrics every `interval`. Never returns.
 pub async fn push_metrics(
@@ -54,11 +60,36 @@ pub async fn push_metrics(
         let resource_metrics =
             vec![ResourceMetrics { resource, scope_metrics, ..Default::default() }];
 
-        exporter.export(ExportMetricsServiceRequest { resource_metrics }, export).await;
+        let message = ExportMetricsServiceRequest { resource_metrics };
+        exporter.export(|channel| send_with_retries(channel, &collector, message)).await;
     }
 }
 
-async fn export(
+/// Sends a message, and retries after the errors that the OTLP specification calls retryable.
+async fn send_with_retries(
+    channel: Channel,
+    collector: &Collector,
+    message: ExportMetricsServiceRequest,
+) -> Result<(), String> {
+    use Code::{Aborted, Cancelled, DataLoss, DeadlineExceeded, OutOfRange, Unavailable, Unknown};
+    // tonic reports a broken connection as `Unknown`.
+    let retryable =
+        [Aborted, Cancelled, DataLoss, DeadlineExceeded, OutOfRange, Unavailable, Unknown];
+
+    let mut delays = RETRY_DELAYS_MS.into_iter().map(Duration::from_millis);
+    loop {
+        let mut request = Request::new(message.clone());
+        *request.metadata_mut() = collector.metadata();
+        let Err(status) = send(channel.clone(), request).await else { return Ok(()) };
+
+        let Some(delay) = delays.next().filter(|_| retryable.contains(&status.code())) else {
+            return Err(root_cause(&status).unwrap_or_else(|| status.message().to_owned()));
+        };
+        tokio::time::sleep(delay).await;
+    }
+}
+
+async fn send(
     channel: Channel,
     request: Request<ExportMetricsServiceRequest>,
 ) -> Result<(), Status> {

@@ -76,7 +76,7 @@ impl Collector {
     }
 
     /// The collector's URL. Its scheme is `https` if TLS is configured, and `http` otherwise.
-    pub(crate) fn url(&self) -> Uri {
+    pub fn url(&self) -> Uri {
         let scheme = if self.tls.is_some() { "https" } else { "http" };
         let authority = self.address.authority.clone();
         let url = Uri::builder().scheme(scheme).authority(authority).path_and_query("/").build();

@@ -1,34 +1,26 @@
-//! Sends exports to a collector, retries them, and logs when they fail.
+//! Guards the exports to a collector: limits their time, contains their panics, and logs when they
+//! fail.
 
-use std::error::Error as _;
+use std::error::Error;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use balsa_panics::{Scope, contain, lock};
 use balsa_proto::Channel;
-use balsa_raft_net::Backoff;
-use tokio::time::{sleep, timeout};
-use tonic::{Code, Request, Status};
+use tokio::time::timeout;
 
 use super::Collector;
 use super::collector::Connector;
 
-/// How many times a failed export is retried. The backoff starts at [`FIRST_BACKOFF`], and doubles
-/// with each retry.
-const RETRIES: usize = 3;
-const FIRST_BACKOFF: Duration = Duration::from_millis(100);
-
-/// Exports one kind of telemetry, either traces or metrics, to a collector.
+/// The connection for one kind of telemetry, either traces or metrics.
 #[derive(Debug)]
 pub(crate) struct Exporter {
     /// The kind of telemetry: `traces` or `metrics`.
     signal: &'static str,
-    collector: Collector,
+    pub collector: Collector,
     connector: Connector,
-    /// The channel to the collector, or `None` before the first export and after a connection
-    /// failure. A new channel is created after each such failure, because the old channel's
-    /// background task may have panicked, in which case it would never reconnect.
+    /// The channel to the collector, or `None` before the first export and after a failed one. The
+    /// old channel's background task may have panicked, in which case it would never reconnect.
     channel: Mutex<Option<Channel>>,
     is_failing: AtomicBool,
 }
@@ -44,82 +36,39 @@ impl Exporter {
         }
     }
 
-    /// Sends a message by running `call`, within the export timeout. Returns whether the collector
-    /// has accepted the message.
-    pub(crate) async fn export<M: Clone, F: Future<Output = Result<(), Status>>>(
+    /// Runs `send` within the export timeout. Returns whether it has succeeded.
+    pub(crate) async fn export<F: Future<Output = Result<(), String>>>(
         &self,
-        message: M,
-        call: impl Fn(Channel, Request<M>) -> F,
+        send: impl FnOnce(Channel) -> F,
     ) -> bool {
-        let attempts = async {
-            let mut backoff =
-                Backoff::new(FIRST_BACKOFF, self.collector.timeout.max(FIRST_BACKOFF));
-            for _ in 0..RETRIES {
-                match self.attempt(message.clone(), &call).await {
-                    Err(status) if is_retryable(&status) => sleep(backoff.next_delay()).await,
-                    result => return result,
-                }
-            }
-            self.attempt(message, &call).await
-        };
-
-        let late = |_| Err(Status::deadline_exceeded("timed out"));
-        let result = timeout(self.collector.timeout, attempts).await.unwrap_or_else(late);
-        self.log_change(&result);
-        result.is_ok()
-    }
-
-    async fn attempt<M, F: Future<Output = Result<(), Status>>>(
-        &self,
-        message: M,
-        call: &impl Fn(Channel, Request<M>) -> F,
-    ) -> Result<(), Status> {
-        let open = lock(&self.channel).clone();
-        let channel = open.unwrap_or_else(|| self.collector.connect(self.connector.clone()));
-        *lock(&self.channel) = Some(channel.clone());
-
-        let attempt = contain(Scope::Export, async {
-            tracing::trace!(signal = self.signal, "exporting");
-            let mut request = Request::new(message);
-            *request.metadata_mut() = self.collector.metadata();
-            call(channel, request).await
-        });
-        let result = attempt.await.unwrap_or_else(|panic| Err(Status::unknown(panic.to_string())));
-
-        if result.as_ref().is_err_and(is_local) {
-            *lock(&self.channel) = None;
-        }
-        result
-    }
-
-    /// Logs when exports start to fail, and when they recover.
-    fn log_change(&self, result: &Result<(), Status>) {
         let signal = self.signal;
+        let open = lock(&self.channel).take();
+        let channel = open.unwrap_or_else(|| self.collector.connect(self.connector.clone()));
+
+        let export = contain(Scope::Export, async {
+            tracing::trace!(signal, "exporting");
+            send(channel.clone()).await
+        });
+        let result = match timeout(self.collector.timeout, export).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(panic)) => Err(panic.to_string()),
+            Err(_) => Err("timed out".to_owned()),
+        };
+        *lock(&self.channel) = result.is_ok().then_some(channel);
+
         let address = self.collector.url();
-        match (self.is_failing.swap(result.is_err(), Ordering::Relaxed), result) {
-            (false, Err(status)) => {
-                let causes = std::iter::successors(status.source(), |cause| (*cause).source());
-                let error = causes.last().map_or(status.message().to_owned(), ToString::to_string);
+        match (self.is_failing.swap(result.is_err(), Ordering::Relaxed), &result) {
+            (false, Err(error)) => {
                 tracing::warn!(%address, error, "{signal} are lost: export to the collector failed");
             }
             (true, Ok(())) => tracing::info!(%address, "export of {signal} recovered"),
             _ => {}
         }
+        result.is_ok()
     }
 }
 
-/// Whether the error may be a connection failure, and not an error that the collector has returned.
-fn is_local(status: &Status) -> bool {
-    status.code() == Code::Unknown || status.source().is_some()
-}
-
-/// Whether a failed export should be retried. The status codes are those that the OTLP
-/// specification lists in its section "Failures".
-fn is_retryable(status: &Status) -> bool {
-    use Code::{Aborted, Cancelled, DataLoss, DeadlineExceeded, OutOfRange, Unavailable};
-    is_local(status)
-        || matches!(
-            status.code(),
-            Aborted | Cancelled | DataLoss | DeadlineExceeded | OutOfRange | Unavailable
-        )
+/// The last error in the chain of an error's sources, or `None` if it has no source.
+pub(crate) fn root_cause(error: &dyn Error) -> Option<String> {
+    std::iter::successors(error.source(), |cause| (*cause).source()).last().map(ToString::to_string)
 }

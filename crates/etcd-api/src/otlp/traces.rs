@@ -1,41 +1,28 @@
-//! Tracing of client calls.
-//!
-//! As in etcd, a sampled call has one span named after its method. Balsa adds child spans to it:
-//!
-//! - `admission` lasts until the call first sends a request to this node's Raft replica.
-//! - The Raft replicas of all members add a span for each [step](Span) of processing that request.
-//! - `respond` begins when the call's last request to the Raft replica has completed.
+//! The server's own export of spans, with `tracing-opentelemetry` and `opentelemetry-otlp`.
 
-use std::env;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
+use std::{env, io};
 
-use balsa_panics::{Scope, catch};
-use balsa_raft_net::TraceContext;
-use balsa_raft_runtime::{Span, Trace};
-use http::HeaderMap;
-use opentelemetry::propagation::{Extractor, TextMapPropagator as _};
-use opentelemetry::trace::{
-    Span as _, SpanBuilder, SpanContext, SpanKind, Status, TraceContextExt as _, TraceFlags,
-    TraceState, TracerProvider as _,
-};
-use opentelemetry::{Context, KeyValue};
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
-use opentelemetry_proto::tonic::collector::trace::v1::trace_service_client::TraceServiceClient;
-use opentelemetry_proto::transform::common::tonic::ResourceAttributesWithSchema;
-use opentelemetry_proto::transform::trace::tonic::group_spans_by_resource_and_scope;
-use opentelemetry_sdk::Resource;
+use balsa_raft_runtime::OwnedRuntime;
+use balsa_raft_runtime::telemetry::STEP_TARGET;
+use opentelemetry::Context;
+use opentelemetry::trace::{TraceContextExt as _, TracerProvider as _};
+use opentelemetry_otlp::{WithExportConfig as _, WithTonicConfig as _};
 use opentelemetry_sdk::error::{OTelSdkError, OTelSdkResult};
-use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{
-    BatchConfigBuilder, BatchSpanProcessor, Sampler, SdkTracer, SdkTracerProvider, SpanData,
-    SpanExporter,
+    BatchConfigBuilder, BatchSpanProcessor, IdGenerator as _, RandomIdGenerator, Sampler,
+    SdkTracerProvider, Span, SpanData, SpanExporter, SpanProcessor,
 };
-use tokio::runtime::Handle;
-use tonic::Code;
+use tokio::runtime::Builder;
+use tracing::{Metadata, Subscriber};
+use tracing_subscriber::Layer;
+use tracing_subscriber::registry::LookupSpan;
 
+use super::relay::Relay;
 use super::{Collector, Exporter};
+use crate::metrics::CALL_TARGET;
 
 /// How many spans may be queued for the collector by default. Further spans are dropped.
 const QUEUE_SPANS: usize = 16_384;
@@ -44,33 +31,36 @@ const SEND_INTERVAL: Duration = Duration::from_millis(500);
 /// How long shutdown waits for the last spans to be sent.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Samples calls, and sends their spans to a collector. Pass it to
-/// [`Metrics::with_traces`](crate::Metrics::with_traces).
+/// Samples calls, and sends their spans to a collector.
+///
+/// Add its [layer](Traces::layer) to the global subscriber, and pass it to
+/// [`Metrics::with_traces`](crate::Metrics::with_traces). A program that has its own
+/// `tracing-opentelemetry` layer needs none of this.
 #[derive(Debug)]
 pub struct Traces {
     provider: SdkTracerProvider,
-    tracer: SdkTracer,
-    propagator: TraceContextPropagator,
-    ended: AtomicU64,
+    per_million: Option<u32>,
+    ended: Arc<AtomicU64>,
     sent: Arc<AtomicU64>,
 }
 
 impl Traces {
-    /// Starts tracing. The connection to the collector runs on the current tokio runtime.
+    /// Starts the threads that send the spans.
     ///
     /// A call with a `traceparent` header follows that header's sampling decision. Other calls are
     /// sampled at a rate of `per_million` per million calls. If `per_million` is `None`,
     /// `OTEL_TRACES_SAMPLER` decides for all calls.
     ///
-    /// # Panics
+    /// # Errors
     ///
-    /// Outside a tokio runtime.
-    pub fn start(collector: &Collector, per_million: Option<u32>) -> Arc<Traces> {
+    /// If a thread cannot be started.
+    pub fn start(collector: &Collector, per_million: Option<u32>) -> io::Result<Arc<Traces>> {
+        let mut runtime = Builder::new_multi_thread();
+        runtime.thread_name("balsa-traces").worker_threads(1).enable_all();
         let sent = Arc::default();
         let exporter = BatchExporter {
             exporter: Arc::new(Exporter::new("traces", collector)),
-            resource: ResourceAttributesWithSchema::default(),
-            runtime: Handle::current(),
+            runtime: OwnedRuntime::new(runtime.build()?),
             sent: Arc::clone(&sent),
         };
 
@@ -86,19 +76,34 @@ impl Traces {
         }
         let processor = BatchSpanProcessor::builder(exporter).with_batch_config(batches.build());
 
+        let ended = Arc::default();
         let mut provider = SdkTracerProvider::builder()
-            .with_span_processor(processor.build())
-            .with_resource(collector.resource());
-        if let Some(per_million) = per_million {
-            let share = Sampler::TraceIdRatioBased(f64::from(per_million) / 1e6);
-            provider = provider.with_sampler(Sampler::ParentBased(Box::new(share)));
+            .with_span_processor(CountingProcessor(processor.build(), Arc::clone(&ended)))
+            // Log events may contain keys and user names, which must stay out of traces.
+            .with_max_events_per_span(0);
+        if per_million.is_some() {
+            // `Traces::may_sample` has decided already.
+            provider = provider.with_sampler(Sampler::AlwaysOn);
         }
-        let provider = provider.build();
+        Ok(Arc::new(Traces { provider: provider.build(), per_million, ended, sent }))
+    }
 
-        tracing::info!(address = %collector.url(), per_million, "distributed tracing enabled");
-        let tracer = provider.tracer("balsa");
-        let propagator = TraceContextPropagator::new();
-        Arc::new(Traces { provider, tracer, propagator, ended: AtomicU64::new(0), sent })
+    /// The layer that passes spans to the collector. The subscriber must enable the spans that
+    /// [`Traces::exports`] names.
+    pub fn layer<S: Subscriber + for<'a> LookupSpan<'a>>(&self) -> impl Layer<S> + use<S> {
+        tracing_opentelemetry::layer()
+            .with_tracer(self.provider.tracer("balsa"))
+            .with_location(false)
+            .with_target(false)
+            .with_threads(false)
+            .with_tracked_inactivity(false)
+            .with_error_events_to_status(false)
+            .with_error_records_to_exceptions(false)
+    }
+
+    /// Whether this is the span of a call, or of one of its steps. Their level is `info`.
+    pub fn exports(span: &Metadata<'_>) -> bool {
+        span.is_span() && [CALL_TARGET, STEP_TARGET].contains(&span.target())
     }
 
     /// Flushes queued spans, for up to a second. Later spans are dropped.
@@ -115,165 +120,75 @@ impl Traces {
         (self.ended.load(Ordering::Relaxed), self.sent.load(Ordering::Relaxed))
     }
 
-    /// Starts the span of a call to `path`, if the call is sampled.
-    pub(crate) fn start_call(
-        self: &Arc<Self>,
-        path: &str,
-        headers: &HeaderMap,
-    ) -> Option<CallSpan> {
-        let parent =
-            self.propagator.extract_with_context(&Context::new(), &HeaderExtractor(headers));
-
-        let builder = SpanBuilder::from_name("").with_kind(SpanKind::Server);
-        let start = SystemTime::now();
-        let mut span = builder.with_start_time(start).start_with_context(&self.tracer, &parent);
-
-        if !span.span_context().is_sampled() {
-            return None;
+    /// Whether a call with this parent gets a span. This is decided here and not by a sampler, so
+    /// that the other calls do not pay for a span that is thrown away.
+    pub(crate) fn may_sample(&self, parent: &Context) -> bool {
+        let Some(per_million) = self.per_million else { return true };
+        if parent.has_active_span() {
+            return parent.span().span_context().is_sampled();
         }
-
-        let name = path.trim_start_matches('/');
-        let (service, method) = name.split_once('/').unwrap_or_default();
-        span.update_name(name.to_owned());
-        span.set_attributes([
-            KeyValue::new("rpc.system", "grpc"),
-            KeyValue::new("rpc.service", service.to_owned()),
-            KeyValue::new("rpc.method", method.to_owned()),
-        ]);
-
-        let context = TraceContext {
-            trace_id: u128::from_be_bytes(span.span_context().trace_id().to_bytes()),
-            span_id: u64::from_be_bytes(span.span_context().span_id().to_bytes()),
-        };
-        Some(CallSpan {
-            traces: Arc::clone(self),
-            span,
-            context,
-            start,
-            trace: Trace::new(context),
-        })
-    }
-
-    /// Queues a span for the collector.
-    pub(crate) fn record(&self, span: &Span) {
-        let TraceContext { trace_id, span_id } = span.parent;
-
-        let flags = TraceFlags::SAMPLED;
-        let state = TraceState::NONE;
-        let parent = SpanContext::new(trace_id.into(), span_id.into(), flags, false, state);
-        let parent = Context::new().with_remote_span_context(parent);
-
-        let mut builder = SpanBuilder::from_name(span.name).with_start_time(span.start);
-        if let Some(entry) = span.entry {
-            builder = builder.with_attributes([
-                KeyValue::new("raft.term", entry.term.0.cast_signed()),
-                KeyValue::new("raft.index", entry.index.0.cast_signed()),
-            ]);
-        }
-
-        self.ended.fetch_add(1, Ordering::Relaxed);
-        let mut started = builder.start_with_context(&self.tracer, &parent);
-        if let Some(error) = span.error {
-            started.set_status(Status::error(error.to_string()));
-        }
-        started.end_with_timestamp(span.end);
+        let random = u64::from_be_bytes(RandomIdGenerator::default().new_span_id().to_bytes());
+        random % 1_000_000 < u64::from(per_million)
     }
 }
 
-/// The span of a call in progress.
-pub(crate) struct CallSpan {
-    traces: Arc<Traces>,
-    span: opentelemetry_sdk::trace::Span,
-    context: TraceContext,
-    start: SystemTime,
-    /// The trace of the call. The call must make its requests to the Raft replica within this
-    /// trace.
-    pub trace: Arc<Trace>,
-}
+/// Counts the spans that are offered to the queue, including those that it drops.
+#[derive(Debug)]
+struct CountingProcessor(BatchSpanProcessor, Arc<AtomicU64>);
 
-impl CallSpan {
-    /// Ends the span with the status of the call.
-    pub(crate) fn end(mut self, code: Code) {
-        let now = SystemTime::now();
+impl SpanProcessor for CountingProcessor {
+    fn on_start(&self, _: &mut Span, _: &Context) {}
 
-        let admission = self.trace.first_request().map(|end| ("admission", self.start, end));
-        let response = self.trace.last_response().map(|start| ("respond", start, now));
-        for (name, start, end) in admission.into_iter().chain(response) {
-            let parent = self.context;
-            self.traces.record(&Span { name, parent, start, end, entry: None, error: None });
-        }
+    fn on_end(&self, span: SpanData) {
+        self.1.fetch_add(1, Ordering::Relaxed);
+        self.0.on_end(span);
+    }
 
-        self.span.set_attribute(KeyValue::new("rpc.grpc.status_code", code as i64));
-        // By OpenTelemetry's conventions, only these codes are server errors.
-        if let Code::Unknown
-        | Code::DeadlineExceeded
-        | Code::Unimplemented
-        | Code::Internal
-        | Code::Unavailable
-        | Code::DataLoss = code
-        {
-            self.span.set_status(Status::error(format!("{code:?}")));
-        }
+    fn force_flush(&self) -> OTelSdkResult {
+        self.0.force_flush()
+    }
 
-        self.traces.ended.fetch_add(1, Ordering::Relaxed);
-        self.span.end_with_timestamp(now);
+    fn shutdown_with_timeout(&self, timeout: Duration) -> OTelSdkResult {
+        self.0.shutdown_with_timeout(timeout)
     }
 }
 
-/// Lets OpenTelemetry read the trace context from the headers of a call.
-struct HeaderExtractor<'a>(&'a HeaderMap);
-
-impl Extractor for HeaderExtractor<'_> {
-    /// Returns a header's value, or `None` if it exceeds 512 bytes.
-    ///
-    /// Every queued span stores the `tracestate` header, so its size must be limited. The number is
-    /// from W3C Trace Context, section 3.3.1.5.
-    fn get(&self, name: &str) -> Option<&str> {
-        self.0.get(name).filter(|value| value.len() <= 512)?.to_str().ok()
-    }
-
-    fn keys(&self) -> Vec<&str> {
-        self.0.keys().map(http::HeaderName::as_str).collect()
-    }
-}
-
-/// Sends batches of spans to the collector.
-///
-/// This replaces OpenTelemetry's own exporter. That exporter works only with tonic's channel, which
-/// panics on a malformed response.
+/// Runs OpenTelemetry's exporter on the channel of an [`Exporter`].
 #[derive(Debug)]
 struct BatchExporter {
     exporter: Arc<Exporter>,
-    resource: ResourceAttributesWithSchema,
     /// The runtime on which exports run. The span processor's own thread has no tokio timers or
     /// I/O.
-    runtime: Handle,
+    runtime: OwnedRuntime,
     sent: Arc<AtomicU64>,
 }
 
 impl SpanExporter for BatchExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let spans = batch.len() as u64;
-        let lost = || OTelSdkError::InternalFailure(format!("{spans} spans are lost"));
-        let convert = || group_spans_by_resource_and_scope(batch, &self.resource);
-        let resource_spans = catch(Scope::Export, convert).map_err(|_| lost())?;
-
         let exporter = Arc::clone(&self.exporter);
-        let export = self.runtime.spawn(async move {
-            let call = |channel, request| async {
-                TraceServiceClient::new(channel).export(request).await.map(drop)
+        let export = self.runtime.handle().spawn(async move {
+            let collector = &exporter.collector;
+            let send = |channel| async move {
+                let relay = Relay::new(channel);
+                let mut otlp = opentelemetry_otlp::SpanExporter::builder()
+                    .with_tonic()
+                    .with_channel(relay.channel())
+                    .with_metadata(collector.metadata())
+                    .with_timeout(collector.timeout)
+                    .build()
+                    .map_err(|error| error.to_string())?;
+                otlp.set_resource(&collector.resource());
+                let result = otlp.export(batch).await;
+                result.map_err(|error| relay.failure().unwrap_or_else(|| error.to_string()))
             };
-            exporter.export(ExportTraceServiceRequest { resource_spans }, call).await
+            exporter.export(send).await
         });
 
         if !export.await.unwrap_or(false) {
-            return Err(lost());
+            return Err(OTelSdkError::InternalFailure(format!("{spans} spans are lost")));
         }
         self.sent.fetch_add(spans, Ordering::Relaxed);
         Ok(())
-    }
-
-    fn set_resource(&mut self, resource: &Resource) {
-        self.resource = resource.into();
     }
 }

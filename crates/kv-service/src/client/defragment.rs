@@ -113,7 +113,9 @@ impl Backend {
         // Check the disk, so that puts are accepted again before this returns.
         inner.replica.check_space().await;
         let after_bytes = inner.store.size_bytes();
-        tracing::info!(before_bytes, after_bytes, done, "defragmentation finished");
+        inner.replica.span().in_scope(|| {
+            tracing::info!(before_bytes, after_bytes, done, "defragmentation finished");
+        });
 
         if done {
             Ok(())

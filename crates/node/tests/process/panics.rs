@@ -114,7 +114,7 @@ async fn a_dial_is_retried_after_a_panic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_export_is_retried_after_a_panic() {
+async fn exports_continue_after_a_panic() {
     let collector = Collector::start(ports::address());
     let mut cluster =
         panicking_at("exporting", 1, &collector.flags().each_ref().map(String::as_str));
@@ -123,7 +123,7 @@ async fn an_export_is_retried_after_a_panic() {
 
     expect_contained(&mut cluster, "export").await;
     collector.until("a span", |received| !received.spans.is_empty()).await;
-    assert!(!cluster.log(0).contains("traces are lost"));
+    cluster.wait_for_log(0, &["export of traces recovered"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -56,7 +56,20 @@ async fn a_write_is_one_trace_over_three_members() {
         for span in &spans {
             let parent = if span.name == PUT { CLIENT_SPAN } else { call.id };
             assert!(span.parent == parent && span.start <= span.end, "{span:?}");
+            assert_eq!(span.attributes["member"], span.member);
         }
+        let attributes = call.attributes.iter().map(|(name, value)| format!("{name}={value}"));
+        assert_eq!(
+            attributes.filter(|attribute| !attribute.starts_with("member=")).collect::<Vec<_>>(),
+            [
+                "rpc.grpc.status_code=0",
+                "rpc.method=Put",
+                "rpc.service=etcdserverpb.KV",
+                "rpc.system=grpc"
+            ]
+        );
+        let sync = spans.iter().find(|span| span.name == "sync").expect("a member has synced");
+        assert!(sync.attributes.keys().eq(["member", "raft.index", "raft.term"]), "{sync:?}");
     }
 
     // Unsampled calls have no spans, and a read has different ones.
@@ -84,6 +97,22 @@ async fn a_write_is_one_trace_over_three_members() {
     assert!(has_arrived || cluster.log(leader).contains("failed to flush the last traces"));
 }
 
+/// The exporter reads the variable for compression itself, and the log's level must not filter spans.
+#[tokio::test(flavor = "multi_thread")]
+async fn neither_a_quiet_log_nor_an_unsupported_compression_stops_the_export() {
+    let collector = Collector::start(ports::address());
+    let flags = collector.flags();
+    let env = [("OTEL_EXPORTER_OTLP_COMPRESSION", "gzip".into())];
+    let mut cluster = Cluster::unstarted(1, &[&flags[0], &flags[1], "--log-level=error"], &env);
+    cluster.start_all().await;
+    let mut client = KvClient::new(connect(&cluster.endpoints()[0]).await);
+    client.put(traced(put(), 1, true)).await.expect("put");
+
+    assert_eq!(collector.trace(1, 7).await.len(), 7);
+    cluster.wait_for_metric(0, "balsa_spans_sent_total", 7.0).await;
+    assert_eq!(cluster.metric(0, "balsa_spans_total").await, 7.0);
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_missing_collector_fails_no_write() {
     write_without_a_collector(20).await;
@@ -104,8 +133,8 @@ async fn write_without_a_collector(writes: usize) {
     let mut cluster = Cluster::start(1, &flags).await;
     let load = Load::start("traces", &cluster.endpoints(), 8).paced();
     load.wait_for_writes(writes).await;
-    cluster.wait_for_log(0, &["traces are lost"]).await;
-    cluster.wait_for_log(0, &["metrics are lost"]).await;
+    cluster.wait_for_log(0, &["traces are lost", "refused"]).await;
+    cluster.wait_for_log(0, &["metrics are lost", "refused"]).await;
     assert_eq!(cluster.metric(0, "balsa_spans_sent_total").await, 0.0);
     assert_eq!(load.failed(), 0);
     load.stop().await;

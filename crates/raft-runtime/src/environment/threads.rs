@@ -15,6 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::Environment;
+use crate::telemetry::MemberSpan;
 use crate::workers::yield_now;
 
 /// The minimum time for which a simulated loop parks, equal to the resolution of tokio's timers.
@@ -98,7 +99,8 @@ impl<T: Send + 'static> Thread<T> {
             return Ok(Thread::Simulated(process.spawn(run)));
         }
         let builder = thread::Builder::new().name(name).stack_size(super::STACK_BYTES);
-        builder.spawn(move || run_on_this_thread(run)).map(Thread::Real)
+        let member = MemberSpan::current();
+        builder.spawn(move || member.in_scope(|| run_on_this_thread(run))).map(Thread::Real)
     }
 
     /// Waits until the loop has ended. Outside a simulation this blocks the thread, so call it only

@@ -22,7 +22,7 @@ use crate::environment::{Executor, watch};
 use crate::health::{ClusterHealth, Diagnosis, HealthMonitor};
 use crate::space::SpaceReport;
 use crate::start::LostTail;
-use crate::telemetry::Registry;
+use crate::telemetry::{MemberSpan, Registry};
 use crate::watermark::WatermarkWriter;
 use crate::workers::{CallError, Guard, Leadership, WorkerHandle};
 
@@ -355,6 +355,11 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// The registry with [Raft's metrics](crate::telemetry), to which an application may add its own.
     pub fn metrics(&self) -> &Registry {
         &self.observer.status_metrics.registry
+    }
+
+    /// The span that names this member. Enter it to log from a thread that is not the node's own.
+    pub fn span(&self) -> &MemberSpan {
+        &self.observer.span
     }
 
     /// Samples the node's status now, so that [`Registry::gather`] returns current values.

@@ -94,7 +94,7 @@ impl<R: Send + 'static> Replica<R> {
     pub async fn stop_without_transfer(&self) -> Result<(), NodeError> {
         let outcome = self.workers.stop().await;
         if outcome.is_ok() {
-            self.handle.write_watermark(Moment::Stopped).await;
+            self.handle.span().clone().run(self.handle.write_watermark(Moment::Stopped)).await;
         }
         let transport = Arc::clone(self.handle.peers.transport());
         let closed = self.runtime.handle().spawn(async move { transport.close().await });
@@ -106,8 +106,9 @@ impl<R: Send + 'static> Replica<R> {
     /// Waits until a stopped node's threads have exited and released their resources.
     pub async fn close(self) {
         let Replica { workers, handle, runtime } = self;
+        let member = handle.span().clone();
         drop((workers, handle));
-        runtime.end().await;
+        member.run(runtime.end()).await;
     }
 
     /// Shuts down a node that has failed to start, and returns `error`. It waits for the node's
@@ -126,7 +127,9 @@ impl<R: Send + 'static> Replica<R> {
         if status.role != RoleName::Leader || status.membership.voters.len() < 2 {
             return;
         }
-        match replica.transfer_leadership(None, TRANSFER_TIMEOUT).await {
+        let transferred = replica.transfer_leadership(None, TRANSFER_TIMEOUT).await;
+        let _member = self.handle.span().enter();
+        match transferred {
             Ok(leader) => {
                 tracing::info!(leader = format!("{leader:x}"), "leadership transferred")
             }

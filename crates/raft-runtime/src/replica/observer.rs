@@ -21,14 +21,16 @@ use crate::identity::record_dismissal;
 use crate::membership::{InitialMember, peers};
 use crate::settings::{SettingNames, Settings};
 use crate::space::SpaceMonitor;
+use crate::telemetry::MemberSpan;
 use crate::telemetry::{EventMetrics, Registry, StatusMetrics};
-use crate::workers::{Observer, Span};
+use crate::workers::Observer;
 
 /// Logs and counts the replica's notices, updates the transport's peers, and forwards each notice to
 /// the user's observer.
 pub(crate) struct NodeObserver {
     link: Mutex<Link>,
     member: NodeId,
+    pub(crate) span: MemberSpan,
     is_read_replica: bool,
     /// The known names of members. They come from the state machine at startup, and later from each
     /// new membership.
@@ -86,6 +88,7 @@ impl NodeObserver {
         NodeObserver {
             link: Mutex::new(Link::Awaited(None)),
             member,
+            span: MemberSpan::new(&settings.name),
             is_read_replica: settings.cluster.read_replica,
             names: Mutex::new(names),
             space,
@@ -213,6 +216,9 @@ impl NodeObserver {
 impl Observer for NodeObserver {
     #[warn(clippy::wildcard_enum_match_arm)]
     fn notice(&self, notice: &Notice) {
+        // The Raft worker also runs on the threads of callers. A round of reads is too frequent to
+        // enter the span for, and is never logged.
+        let _member = (!matches!(notice, Notice::RoundBegun(_))).then(|| self.span.enter());
         match notice {
             Notice::RoleChanged { role, term, leader } => {
                 let leader = leader.map(|leader| self.label(leader));
@@ -364,11 +370,7 @@ impl Observer for NodeObserver {
         self.user_observer.ended(error);
     }
 
-    fn wants_spans(&self) -> bool {
-        self.user_observer.wants_spans()
-    }
-
-    fn span(&self, span: &Span) {
-        self.user_observer.span(span);
+    fn member(&self) -> &str {
+        self.status_metrics.registry.member().unwrap_or_default()
     }
 }

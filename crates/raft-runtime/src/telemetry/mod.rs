@@ -1,4 +1,7 @@
-//! Raft's metrics, which every node records through the [`metrics`] facade.
+//! Raft's metrics and spans, which every node reports through the facades [`metrics`] and
+//! [`tracing`].
+//!
+//! # Metrics
 //!
 //! ```text
 //!   events of the workers ─────────┐              ┌──▶ the program's recorder, if there is one
@@ -34,13 +37,27 @@
 //! | `raft_inputs_ignored_total`, `raft_peers_refused_total`, `raft_peer_connections_broken_total` | stale or invalid input |
 //!
 //! A [simulated](crate::environment) node records events, but samples its status only when asked.
+//!
+//! # Logs and traces
+//!
+//! Install the subscriber before the node starts. The node's events are inside a [`MemberSpan`],
+//! which names the member.
+//!
+//! If the subscriber has a `tracing-opentelemetry` layer, a request that is made inside a sampled
+//! span joins its [`Trace`]. Each member then adds a span for each step of the request: `forward`,
+//! `proposal`, `sync`, `commit` and `apply` for a write, and otherwise `read index`, `change` or
+//! `failed`. These spans have the target [`STEP_TARGET`] and the attribute `member`.
 
 mod events;
+mod member;
 mod registry;
+mod spans;
 mod status;
 
 pub(crate) use events::EventMetrics;
+pub use member::{MemberGuard, MemberSpan};
 pub use registry::{Family, Kind, Registry, Series, doubling};
+pub use spans::{CallPhases, STEP_TARGET, Span, Trace};
 pub(crate) use status::{StatusMetrics, sample_regularly};
 
 #[cfg(test)]

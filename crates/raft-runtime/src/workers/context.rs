@@ -42,6 +42,7 @@ use super::traces::Tracer;
 use super::{CallError, Guard, group_commit};
 use crate::environment::{Environment, Parker, Thread, watch};
 use crate::error::NodeError;
+use crate::telemetry::{Span, Trace};
 
 /// The maximum number of consecutive runs of the Raft worker before a thread returns to its own
 /// work.
@@ -159,8 +160,8 @@ pub(crate) struct WorkerContext<R> {
     is_stopping: AtomicBool,
     transport: OnceLock<Arc<dyn Transport>>,
     pub observer: Arc<dyn Observer>,
-    /// Follows traced requests; `None` unless the observer wants spans.
-    tracer: Option<Mutex<Tracer>>,
+    /// Follows traced requests; unset until the first one, so that it costs nothing without them.
+    tracer: OnceLock<Mutex<Tracer>>,
 }
 
 impl<R> WorkerContext<R> {
@@ -190,7 +191,7 @@ impl<R> WorkerContext<R> {
             is_apply_scheduled: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             transport: OnceLock::new(),
-            tracer: observer.wants_spans().then(Mutex::default),
+            tracer: OnceLock::new(),
             observer,
         }
     }
@@ -282,8 +283,8 @@ impl<R> WorkerContext<R> {
             None => return Err(CallError::Request(RequestError::Rejected(RejectReason::Stopping))),
         };
         let deadline = self.clock.now().after(timeout.min(MAX_TIMEOUT));
-        if let Some(tracer) = &self.tracer {
-            Tracer::submitted(tracer, call, &self.environment);
+        if let Some(trace) = Trace::current() {
+            self.tracer().submitted(call, trace);
         }
         lock(&self.inboxes).raft.requests.push_back(Request { call, deadline, body });
         Ok(is_alone)
@@ -294,10 +295,11 @@ impl<R> WorkerContext<R> {
         if self.is_stopping() {
             return;
         }
-        if let (Some(tracer), TransportEvent::Frame { frame, .. }) = (&self.tracer, &event)
+        if let TransportEvent::Frame { frame, .. } = &event
             && !frame.traces.is_empty()
+            && Span::is_enabled()
         {
-            lock(tracer).received(frame, self.environment.system_time());
+            self.tracer().received(frame);
         }
         lock(&self.inboxes).raft.peers.push_back(event);
         // A simulated transport keeps delivering while the process is paused. Leave the event to
@@ -347,26 +349,29 @@ impl<R> WorkerContext<R> {
         run: impl FnOnce(Time, &mut Inboxes, &mut Output<R>) -> Result<bool, FatalError>,
     ) -> Result<bool, FatalError> {
         let Buffers { inboxes, output } = buffers;
+        if let (Worker::Log, Some(tracer)) = (worker, self.tracer.get()) {
+            lock(tracer).begin_sync();
+        }
         let result = run(self.clock.at(start), inboxes, output);
         if matches!(result, Ok(false)) {
             return result;
         }
         let took = self.environment.now() - start;
         self.observer.worker_ran(worker, took);
-        match &self.tracer {
-            _ if result.is_err() => {}
-            None => self.route(output),
-            Some(tracer) => self.route_with_traces(tracer, took, output),
+        if result.is_ok() {
+            if let Some(tracer) = self.tracer.get() {
+                // The spans end after the lock is released, since that runs the subscriber's code.
+                let finished = lock(tracer).ran(output);
+                drop(finished);
+            }
+            self.route(output);
         }
         result
     }
 
-    /// Routes the output of a run that has just ended, and then reports its spans.
-    fn route_with_traces(&self, tracer: &Mutex<Tracer>, took: Duration, output: &mut Output<R>) {
-        let now = self.environment.system_time();
-        let spans = lock(tracer).ran(now - took, now, output);
-        self.route(output);
-        spans.iter().for_each(|span| self.observer.span(span));
+    /// Locks the tracer, and creates it if this is the first traced request.
+    fn tracer(&self) -> MutexGuard<'_, Tracer> {
+        lock(self.tracer.get_or_init(|| Mutex::new(Tracer::new(self.observer.member()))))
     }
 
     /// Runs the Raft worker while there is input, unless another thread is running it. Call this

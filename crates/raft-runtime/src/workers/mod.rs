@@ -39,7 +39,6 @@ use tokio::sync::oneshot;
 
 pub use context::{Leadership, panic_message};
 pub use observer::{NoopObserver, Observer};
-pub use traces::{Span, Trace};
 
 use crate::environment::{Environment, Thread, watch};
 use crate::error::NodeError;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
 
-use super::Span;
 use crate::error::NodeError;
 
 /// Receives a replica's events. The default methods do nothing.
@@ -34,16 +33,10 @@ pub trait Observer: Send + Sync {
         let _ = error;
     }
 
-    /// Whether the replica records spans for [traced](super::Trace) requests. Called once, at
-    /// startup.
-    fn wants_spans(&self) -> bool {
-        false
-    }
-
-    /// Called after each step of a traced request, even if the client sent the request to another
-    /// member.
-    fn span(&self, span: &Span) {
-        let _ = span;
+    /// The member's name, for the spans of [traced](crate::Trace) requests. The runtime supplies it.
+    #[doc(hidden)]
+    fn member(&self) -> &str {
+        ""
     }
 }
 

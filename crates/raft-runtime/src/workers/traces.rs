@@ -1,4 +1,4 @@
-//! Follows traced requests through the workers of all members, and reports each step as a [`Span`].
+//! Follows traced requests through the workers of all members, and makes each step a [`Span`].
 //!
 //! ```text
 //!   follower with the client   ├forward───────┤├sync──┤           ├apply┤
@@ -23,203 +23,123 @@
 //! adds trace ids to outgoing frames. No trace data is written to the log.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Arc, Mutex};
-use std::time::SystemTime;
 
-use balsa_panics::lock;
 use balsa_raft_core::{Body, Event, Index, LogId, RequestId, Ticket, WriteOp, WriteSeq};
 use balsa_raft_driver::queues::{ApplyItem, Output, WaitTarget};
-use balsa_raft_driver::request::{CallId, Completion, RequestError};
+use balsa_raft_driver::request::{CallId, Completion};
 use balsa_raft_net::{Frame, FrameBody, TraceContext, TracedWrite};
 
-use crate::environment::Environment;
+use crate::telemetry::{Span, Trace};
 
 /// How many traced log entries the tracer remembers, and how many traced forwarded writes. Beyond
 /// this limit the oldest are forgotten, and their traces will lack some spans.
 const MAX_REMEMBERED: usize = 16_384;
 
-tokio::task_local! {
-    /// The trace of the current task's requests.
-    static CURRENT: Option<Arc<Trace>>;
-}
-
-/// One step of a traced request on this member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Span {
-    /// The step: `forward`, `proposal`, `sync`, `commit`, `apply`, `read index`, `change` or
-    /// `failed`.
-    pub name: &'static str,
-    /// The parent span, which covers the client's whole call. It may have been recorded on another
-    /// member.
-    pub parent: TraceContext,
-    /// When the step began, by this member's clock.
-    pub start: SystemTime,
-    /// When the step ended.
-    pub end: SystemTime,
-    /// The request's log entry, if it has one.
-    pub entry: Option<LogId>,
-    /// Why the request failed. This is set only if the span's name is `failed`.
-    pub error: Option<RequestError>,
-}
-
-/// The trace of a client's call, which makes one or more requests to the replica.
-#[derive(Debug)]
-pub struct Trace {
-    context: TraceContext,
-    /// When the first request was made, and when the last one completed.
-    times: Mutex<(Option<SystemTime>, Option<SystemTime>)>,
-}
-
-impl Trace {
-    /// Creates a trace whose spans have `context` as their parent.
-    pub fn new(context: TraceContext) -> Arc<Trace> {
-        Arc::new(Trace { context, times: Mutex::default() })
-    }
-
-    /// Calls `run`, and attributes to this trace all requests that `run` makes to a replica. To
-    /// trace a future, poll it inside `run`.
-    pub fn enter<T>(self: &Arc<Trace>, run: impl FnOnce() -> T) -> T {
-        CURRENT.sync_scope(Some(Arc::clone(self)), run)
-    }
-
-    /// Wraps a future so that it inherits the current trace, if there is one. Use this before you
-    /// spawn the future as a separate task.
-    pub fn continue_in<F: Future>(future: F) -> impl Future<Output = F::Output> {
-        CURRENT.scope(Trace::current(), future)
-    }
-
-    /// When the first request was made.
-    pub fn first_request(&self) -> Option<SystemTime> {
-        lock(&self.times).0
-    }
-
-    /// When the last request completed.
-    pub fn last_response(&self) -> Option<SystemTime> {
-        lock(&self.times).1
-    }
-
-    /// The trace in which the current task runs.
-    pub fn current() -> Option<Arc<Trace>> {
-        CURRENT.try_with(Clone::clone).ok().flatten()
-    }
-}
-
 /// The traced requests and entries of a replica.
 #[derive(Debug, Default)]
 pub(super) struct Tracer {
+    member: String,
     /// The in-flight requests of this member's clients.
-    calls: BTreeMap<CallId, (Arc<Trace>, SystemTime)>,
+    calls: BTreeMap<CallId, Call>,
     /// Forwarded writes that are not yet log entries, on the follower and on the leader.
-    forwarded: BTreeMap<RequestId, OpenSpan>,
-    /// The `commit` span of each traced entry. A span stays here after it has ended, because the
+    forwarded: Remembered<RequestId>,
+    /// The `commit` step of each traced entry. A step stays here after it has ended, because the
     /// entry may be sent to a slow follower later, and must then still carry its trace id.
-    entries: BTreeMap<LogId, OpenSpan>,
-    /// The open `sync` spans in order, each with the sequence number of its log write.
-    unsynced: VecDeque<(WriteSeq, OpenSpan)>,
-    /// The `apply` spans, in order.
-    unapplied: VecDeque<(Index, OpenSpan)>,
+    entries: Remembered<LogId>,
+    /// The `sync` steps in order, each with the sequence number of its log write.
+    unsynced: VecDeque<(WriteSeq, LogId, Step)>,
+    /// The `apply` steps, in order.
+    unapplied: VecDeque<(LogId, Step)>,
+    /// The spans that the current run has finished.
+    finished: Vec<tracing::Span>,
 }
 
-/// A span that has not ended.
-#[derive(Clone, Copy, Debug)]
-struct OpenSpan {
+/// A traced request. Both of its spans begin when the member has the request.
+#[derive(Debug)]
+struct Call {
+    trace: Trace,
+    /// Becomes `proposal` or `forward`, if the request is a write.
+    until_entry: Option<Span>,
+    /// Becomes `read index`, `change` or `failed`, unless the request is a write that succeeds.
+    until_response: Span,
+}
+
+#[derive(Debug)]
+struct Step {
     name: &'static str,
     parent: TraceContext,
-    start: SystemTime,
-    entry: Option<LogId>,
+    /// `None` before the step has begun, and after it has ended.
+    span: Option<Span>,
 }
 
-impl OpenSpan {
-    fn new(name: &'static str, parent: TraceContext, start: SystemTime) -> OpenSpan {
-        OpenSpan { name, parent, start, entry: None }
-    }
-
-    fn of_entry(self, entry: LogId) -> OpenSpan {
-        OpenSpan { entry: Some(entry), ..self }
-    }
-
-    /// Begins the span for the next step of the same request.
-    fn next(self, name: &'static str, start: SystemTime) -> OpenSpan {
-        OpenSpan { name, start, ..self }
-    }
-
-    fn end(self, end: SystemTime) -> Span {
-        let OpenSpan { name, parent, start, entry } = self;
-        Span { name, parent, start, end, entry, error: None }
+impl Step {
+    /// Ends the step. Returns its span, unless the step was not in progress.
+    fn finish(&mut self, entry: LogId, member: &str) -> Option<tracing::Span> {
+        Some(self.span.take()?.with_entry(entry).finish(self.name, self.parent, member))
     }
 }
 
 impl Tracer {
-    /// Begins to follow a new request, if the task that makes the request is traced.
-    pub(crate) fn submitted(tracer: &Mutex<Tracer>, call: CallId, environment: &Environment) {
-        let Some(trace) = Trace::current() else { return };
-        let now = environment.system_time();
-        lock(&trace.times).0.get_or_insert(now);
-        lock(tracer).calls.insert(call, (trace, now));
+    pub(crate) fn new(member: &str) -> Tracer {
+        Tracer { member: member.to_owned(), ..Tracer::default() }
     }
 
-    /// Begins a span for each traced write in a frame from a peer: `proposal` for a forwarded
-    /// write, and `commit` for a replicated entry.
-    pub(crate) fn received(&mut self, frame: &Frame, now: SystemTime) {
-        for TracedWrite { index, context } in &frame.traces {
+    /// Begins to follow a new request.
+    pub(crate) fn submitted(&mut self, id: CallId, trace: Trace) {
+        let call = Call { trace, until_entry: Some(Span::begin()), until_response: Span::begin() };
+        if let Some(phases) = &call.trace.phases {
+            phases.on_request();
+        }
+        self.calls.insert(id, call);
+    }
+
+    /// Begins to follow each traced write in a frame from a peer.
+    pub(crate) fn received(&mut self, frame: &Frame) {
+        for &TracedWrite { index, context: parent } in &frame.traces {
             match &frame.body {
                 FrameBody::Forward { request, .. } => {
-                    let span = OpenSpan::new("proposal", *context, now);
-                    remember(&mut self.forwarded, *request, span);
+                    let step = Step { name: "proposal", parent, span: Some(Span::begin()) };
+                    self.forwarded.insert(*request, step);
                 }
                 FrameBody::Raft(message) => {
                     let Body::Append { entries, .. } = &message.body else { continue };
-                    let Ok(at) = entries.binary_search_by_key(index, |entry| entry.index) else {
-                        continue;
-                    };
-                    let entry = entries[at].position();
-                    let span = OpenSpan::new("commit", *context, now).of_entry(entry);
-                    remember(&mut self.entries, entry, span);
+                    if let Ok(at) = entries.binary_search_by_key(&index, |entry| entry.index) {
+                        let step = Step { name: "commit", parent, span: None };
+                        self.entries.insert(entries[at].position(), step);
+                    }
                 }
                 _ => {}
             }
         }
     }
 
-    /// Inspects the output of a worker's run that lasted from `start_time` until `now`, and adds
-    /// trace ids to its outgoing frames. Returns the spans that have ended.
-    pub(crate) fn ran<R>(
-        &mut self,
-        start_time: SystemTime,
-        now: SystemTime,
-        out: &mut Output<R>,
-    ) -> Vec<Span> {
-        let mut spans = Vec::new();
-        let forwarding = self.proposed(now, &out.apply, &mut spans);
-        self.appended(now, out, &mut spans);
-        for (_, frame) in &mut out.outgoing.frames {
-            self.add_traces(frame, &forwarding);
+    /// Begins the `sync` spans, just before a run of the log worker. If that run does not make an
+    /// entry durable, the entry's span begins again with the next run.
+    pub(crate) fn begin_sync(&mut self) {
+        for (_, _, step) in &mut self.unsynced {
+            step.span = Some(Span::begin());
         }
-        self.committed(now, &out.apply, &mut spans);
-        self.completed(start_time, now, &out.completions, &mut spans);
-        for response in &out.outgoing.responses {
-            let Some((trace, start)) = self.calls.remove(&response.call) else { continue };
-            lock(&trace.times).1 = Some(now);
-            let name = match response.result {
-                Ok(Completion::Written { .. } | Completion::Committed(_)) => continue,
-                Ok(Completion::Readable(_) | Completion::Log(_)) => "read index",
-                Ok(Completion::Changed(_) | Completion::Transferred(_)) => "change",
-                Err(_) => "failed",
-            };
-            let error = response.result.as_ref().err().copied();
-            spans.push(Span { error, ..OpenSpan::new(name, trace.context, start).end(now) });
-        }
-        spans
     }
 
-    /// Ends the `proposal` span of each local request that has become a log entry. Returns a new
-    /// `forward` span for each request that is being forwarded to the leader instead.
-    fn proposed(
-        &mut self,
-        now: SystemTime,
-        items: &[ApplyItem],
-        spans: &mut Vec<Span>,
-    ) -> BTreeMap<Ticket, OpenSpan> {
+    /// Inspects the output of a worker's run, and adds trace ids to its outgoing frames.
+    ///
+    /// Returns the spans of the steps that the run has completed. They end when they are dropped,
+    /// which is after the next steps have begun, so a trace has no gaps.
+    pub(crate) fn ran<R>(&mut self, out: &mut Output<R>) -> Vec<tracing::Span> {
+        let mut forwarding = self.proposed(&out.apply);
+        self.appended(out);
+        for (_, frame) in &mut out.outgoing.frames {
+            self.add_traces(frame, &mut forwarding);
+        }
+        self.committed(&out.apply);
+        self.completed(&out.completions);
+        self.responded(out);
+        std::mem::take(&mut self.finished)
+    }
+
+    /// Ends the `proposal` step of each local request that has become a log entry. Returns a
+    /// `forward` step for each request that is being forwarded to the leader instead.
+    fn proposed(&mut self, items: &[ApplyItem]) -> BTreeMap<Ticket, Step> {
         let mut forwarding = BTreeMap::new();
         for item in items {
             let (waiter, entry) = match item {
@@ -227,47 +147,50 @@ impl Tracer {
                 ApplyItem::Await(waiter, WaitTarget::Forwarded(_)) => (waiter, None),
                 _ => continue,
             };
-            let Some((trace, start)) = self.calls.get(&waiter.call) else { continue };
-            let open = |name| OpenSpan::new(name, trace.context, *start);
+            let Some(call) = self.calls.get_mut(&waiter.call) else { continue };
+            let parent = call.trace.context;
+            // A request that is sent again has used its first span already.
+            let span = call.until_entry.take().or_else(|| Some(Span::begin()));
             match entry {
-                Some(entry) => self.became_entry(open("proposal").of_entry(entry), now, spans),
+                Some(entry) => self.became_entry(Step { name: "proposal", parent, span }, entry),
                 None => {
-                    forwarding.insert(waiter.ticket, open("forward"));
+                    forwarding.insert(waiter.ticket, Step { name: "forward", parent, span });
                 }
             }
         }
         forwarding
     }
 
-    /// Ends the span `proposal` or `forward`, and begins `commit`.
-    fn became_entry(&mut self, span: OpenSpan, now: SystemTime, spans: &mut Vec<Span>) {
-        let entry = span.entry.expect("the span has its entry");
-        spans.push(span.end(now));
-        remember(&mut self.entries, entry, span.next("commit", now));
+    /// Ends the step `proposal` or `forward`, and follows the entry from now on.
+    fn became_entry(&mut self, mut step: Step, entry: LogId) {
+        self.finished.extend(step.finish(entry, &self.member));
+        self.entries.insert(entry, Step { name: "commit", ..step });
     }
 
-    /// Begins a `sync` span for each traced entry that is being written to the log.
-    fn appended<R>(&mut self, now: SystemTime, out: &Output<R>, spans: &mut Vec<Span>) {
+    /// Begins the `commit` step of each traced entry that is being written to the log.
+    fn appended<R>(&mut self, out: &Output<R>) {
         for write in &out.writes {
             let WriteOp::Append(entries) = &write.op else { continue };
             for entry in entries {
-                if let Some(span) = entry.request.and_then(|id| self.forwarded.remove(&id)) {
-                    self.became_entry(span.of_entry(entry.position()), now, spans);
+                let position = entry.position();
+                if let Some(step) = entry.request.and_then(|id| self.forwarded.remove(&id)) {
+                    self.became_entry(step, position);
                 }
-                if let Some(commit) = self.entries.get_mut(&entry.position()) {
-                    commit.start = now;
-                    self.unsynced.push_back((write.seq, commit.next("sync", now)));
+                if let Some(commit) = self.entries.get(&position) {
+                    commit.span = Some(Span::begin());
+                    let sync = Step { name: "sync", parent: commit.parent, span: None };
+                    self.unsynced.push_back((write.seq, position, sync));
                 }
             }
         }
     }
 
-    fn add_traces(&mut self, frame: &mut Frame, forwarding: &BTreeMap<Ticket, OpenSpan>) {
+    fn add_traces(&mut self, frame: &mut Frame, forwarding: &mut BTreeMap<Ticket, Step>) {
         match &frame.body {
             FrameBody::Forward { request, .. } => {
-                let Some(span) = forwarding.get(&Ticket(request.counter)) else { return };
-                frame.traces.push(TracedWrite { index: Index::ZERO, context: span.parent });
-                remember(&mut self.forwarded, *request, *span);
+                let Some(step) = forwarding.remove(&Ticket(request.counter)) else { return };
+                frame.traces.push(TracedWrite { index: Index::ZERO, context: step.parent });
+                self.forwarded.insert(*request, step);
             }
             FrameBody::Raft(message) => {
                 let Body::Append { entries, .. } = &message.body else { return };
@@ -280,53 +203,93 @@ impl Tracer {
         }
     }
 
-    /// Ends the `commit` span and begins the `apply` span of each traced entry that is ready to be
+    /// Ends the `commit` step and begins the `apply` step of each traced entry that is ready to be
     /// applied.
-    fn committed(&mut self, now: SystemTime, items: &[ApplyItem], spans: &mut Vec<Span>) {
+    fn committed(&mut self, items: &[ApplyItem]) {
         for item in items {
             let (ApplyItem::Entries(entries) | ApplyItem::EntriesAhead(entries)) = item else {
                 continue;
             };
-            for entry in entries {
-                let Some(commit) = self.entries.get(&entry.position()) else { continue };
-                spans.push(commit.end(now));
-                self.unapplied.push_back((entry.index, commit.next("apply", now)));
+            for position in entries.iter().map(|entry| entry.position()) {
+                let Some(commit) = self.entries.get(&position) else { continue };
+                self.finished.extend(commit.finish(position, &self.member));
+                let span = Some(Span::begin());
+                let apply = Step { name: "apply", parent: commit.parent, span };
+                self.unapplied.push_back((position, apply));
             }
         }
     }
 
-    /// Ends the `sync` and `apply` spans of the entries that this run has made durable or applied.
-    fn completed(
-        &mut self,
-        start: SystemTime,
-        now: SystemTime,
-        events: &[Event],
-        spans: &mut Vec<Span>,
-    ) {
+    /// Ends the `sync` and `apply` steps of the entries that this run has made durable or applied.
+    fn completed(&mut self, events: &[Event]) {
         for event in events {
             match event {
                 Event::Persisted(last) => {
-                    let count = self.unsynced.partition_point(|(write, _)| write <= last);
-                    let synced = self.unsynced.drain(..count);
-                    spans.extend(synced.map(|(_, span)| span.next("sync", start).end(now)));
+                    let count = self.unsynced.partition_point(|(write, ..)| write <= last);
+                    for (_, entry, mut step) in self.unsynced.drain(..count) {
+                        self.finished.extend(step.finish(entry, &self.member));
+                    }
                 }
                 Event::Applied(last) => {
-                    let count = self.unapplied.partition_point(|(index, _)| index <= last);
-                    spans.extend(self.unapplied.drain(..count).map(|(_, span)| span.end(now)));
+                    let count = self.unapplied.partition_point(|(entry, _)| entry.index <= *last);
+                    for (entry, mut step) in self.unapplied.drain(..count) {
+                        self.finished.extend(step.finish(entry, &self.member));
+                    }
                 }
                 _ => {}
             }
         }
     }
+
+    /// Stops following the requests that this run has completed.
+    fn responded<R>(&mut self, out: &Output<R>) {
+        for response in &out.outgoing.responses {
+            let Some(call) = self.calls.remove(&response.call) else { continue };
+            let Call { trace, until_response: span, .. } = call;
+            if let Some(phases) = &trace.phases {
+                phases.on_response();
+            }
+
+            let (name, span) = match &response.result {
+                Ok(Completion::Written { .. } | Completion::Committed(_)) => continue,
+                Ok(Completion::Readable(_) | Completion::Log(_)) => ("read index", span),
+                Ok(Completion::Changed(_) | Completion::Transferred(_)) => ("change", span),
+                Err(error) => ("failed", span.with_error(error)),
+            };
+            self.finished.push(span.finish(name, trace.context, &self.member));
+        }
+    }
 }
 
-/// Inserts a span, unless the key already has one. When the map is full, the older half of its
-/// spans is evicted.
-fn remember<K: Ord>(spans: &mut BTreeMap<K, OpenSpan>, key: K, span: OpenSpan) {
-    spans.entry(key).or_insert(span);
-    if spans.len() > MAX_REMEMBERED {
-        let mut starts: Vec<SystemTime> = spans.values().map(|span| span.start).collect();
-        let median = *starts.select_nth_unstable(MAX_REMEMBERED / 2).1;
-        spans.retain(|_, span| span.start > median);
+/// Up to [`MAX_REMEMBERED`] steps, each with the number of its insertion.
+#[derive(Debug)]
+struct Remembered<K> {
+    steps: BTreeMap<K, (usize, Step)>,
+    inserted: usize,
+}
+
+impl<K> Default for Remembered<K> {
+    fn default() -> Self {
+        Remembered { steps: BTreeMap::new(), inserted: 0 }
+    }
+}
+
+impl<K: Ord> Remembered<K> {
+    /// Inserts a step, unless the key already has one. When the map is full, the steps from before
+    /// the last `MAX_REMEMBERED / 2` insertions are evicted.
+    fn insert(&mut self, key: K, step: Step) {
+        self.inserted += 1;
+        self.steps.entry(key).or_insert((self.inserted, step));
+        if self.steps.len() > MAX_REMEMBERED {
+            self.steps.retain(|_, (number, _)| self.inserted - *number < MAX_REMEMBERED / 2);
+        }
+    }
+
+    fn get(&mut self, key: &K) -> Option<&mut Step> {
+        self.steps.get_mut(key).map(|(_, step)| step)
+    }
+
+    fn remove(&mut self, key: &K) -> Option<Step> {
+        self.steps.remove(key).map(|(_, step)| step)
     }
 }

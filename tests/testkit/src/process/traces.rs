@@ -1,6 +1,6 @@
 //! An in-process collector of OTLP traces and metrics.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use opentelemetry_proto::tonic::collector::metrics::v1 as metrics;
@@ -11,6 +11,7 @@ use opentelemetry_proto::tonic::collector::trace::v1 as trace;
 use opentelemetry_proto::tonic::collector::trace::v1::trace_service_server::{
     TraceService, TraceServiceServer,
 };
+use opentelemetry_proto::tonic::common::v1::KeyValue;
 use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::metrics::v1::Metric;
 use opentelemetry_proto::tonic::resource::v1::Resource;
@@ -49,6 +50,8 @@ pub struct Span {
     pub start: u64,
     /// Its end, in Unix nanoseconds.
     pub end: u64,
+    /// Its attributes whose value is a text or an integer.
+    pub attributes: BTreeMap<String, String>,
 }
 
 /// All that a collector has received.
@@ -149,6 +152,7 @@ impl TraceService for Receiver {
                 parent: id(span.parent_span_id),
                 start: span.start_time_unix_nano,
                 end: span.end_time_unix_nano,
+                attributes: span.attributes.into_iter().filter_map(attribute).collect(),
             });
             self.0.send_modify(|received| received.spans.extend(spans));
         }
@@ -170,6 +174,14 @@ impl MetricsService for Receiver {
             self.0.send_modify(|received| received.metrics.extend(metrics));
         }
         Ok(Response::new(Default::default()))
+    }
+}
+
+fn attribute(attribute: KeyValue) -> Option<(String, String)> {
+    match attribute.value?.value? {
+        Value::StringValue(text) => Some((attribute.key, text)),
+        Value::IntValue(number) => Some((attribute.key, number.to_string())),
+        _ => None,
     }
 }
 

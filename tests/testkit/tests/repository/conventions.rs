@@ -40,8 +40,8 @@ fn the_server_does_not_ignore_poisoned_locks() {
 
 #[test]
 fn simulated_nodes_share_no_variables() {
-    // That file has the key of a task-local value.
-    forbid(&[" static ", "\nstatic "], SIMULATED, &["workers/traces.rs"]);
+    // That file has the guard that keeps a real thread inside its span.
+    forbid(&[" static ", "\nstatic "], SIMULATED, &["telemetry/member.rs"]);
 }
 
 #[test]

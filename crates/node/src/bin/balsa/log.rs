@@ -9,6 +9,9 @@
 //! `BALSA_LOG` enables further events by their `tracing` target, in the syntax of `RUST_LOG`. For
 //! example, `BALSA_LOG=h2=debug` logs every HTTP/2 frame.
 //!
+//! Spans are never logged. If tracing is on, the subscriber has a second layer, which exports the
+//! spans of calls and of their steps. Otherwise all spans are disabled.
+//!
 //! Any output may block, so each has a [`LineQueue`]. The process calls [`flush`] before it exits
 //! or aborts. If the process is killed, its last lines may be lost.
 
@@ -21,9 +24,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use balsa_node::api::{Collector, Traces};
 use serde_json::Value;
 use tracing::field::{Field, Visit};
 use tracing::level_filters::LevelFilter;
+use tracing::subscriber::set_global_default;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::Registry;
 use tracing_subscriber::filter::{ParseError, Targets};
@@ -46,6 +51,8 @@ const FILE_FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The outputs of the global subscriber.
 static OUTPUTS: OnceLock<Outputs> = OnceLock::new();
+/// The export of the global subscriber's spans, if tracing is on.
+static TRACES: OnceLock<Arc<Traces>> = OnceLock::new();
 
 /// The prefix of Balsa's crates, which log at the configured level. Other crates log only warnings
 /// and errors.
@@ -59,11 +66,20 @@ pub(crate) struct LogConfig {
     pub format: Option<LogFormat>,
     pub outputs: Vec<String>,
     pub rotation: Option<Rotation>,
+    /// The trace collector, and how many calls per million are sampled. If the rate is `None`,
+    /// `OTEL_TRACES_SAMPLER` decides.
+    pub traces: Option<(Collector, Option<u32>)>,
 }
 
 impl Default for LogConfig {
     fn default() -> Self {
-        Self { level: LevelFilter::INFO, format: None, outputs: vec![], rotation: None }
+        Self {
+            level: LevelFilter::INFO,
+            format: None,
+            outputs: vec![],
+            rotation: None,
+            traces: None,
+        }
     }
 }
 
@@ -84,6 +100,9 @@ pub(crate) enum LogError {
     /// The value of `BALSA_LOG` is not a filter.
     #[error("{FILTER_VARIABLE} is invalid: {0}; set it to TARGET=LEVEL,TARGET=LEVEL")]
     Filter(ParseError),
+    /// The threads that export the spans cannot be started.
+    #[error("cannot start the export of traces: {0}")]
+    Traces(io::Error),
 }
 
 /// Installs the global subscriber.
@@ -98,12 +117,30 @@ pub(crate) fn start(config: &LogConfig) -> Result<(), LogError> {
     let targets = parse_targets(&std::env::var(FILTER_VARIABLE).unwrap_or_default())?;
     let outputs = Outputs::open(&config.outputs, config.rotation, config.format)?;
     OUTPUTS.get_or_init(|| outputs.clone());
-    let log = LogLayer { level: config.level, targets, outputs };
+    let log =
+        LogLayer { level: config.level, targets, outputs, has_traces: config.traces.is_some() };
     let subscriber = Registry::default().with(log);
     #[cfg(debug_assertions)]
     let subscriber = subscriber.with(crate::panic_injection::PanicInjection::from_environment());
-    tracing::subscriber::set_global_default(subscriber).expect("logging is set up only once");
+
+    let installed = match &config.traces {
+        None => set_global_default(subscriber),
+        Some((collector, per_million)) => {
+            let traces = Traces::start(collector, *per_million).map_err(LogError::Traces)?;
+            set_global_default(subscriber.with(TRACES.get_or_init(|| traces).layer()))
+        }
+    };
+    installed.expect("logging is set up only once");
+
+    if let Some((collector, per_million)) = &config.traces {
+        tracing::info!(address = %collector.url(), per_million, "distributed tracing enabled");
+    }
     Ok(())
+}
+
+/// The export of spans, if tracing is on.
+pub(crate) fn traces() -> Option<Arc<Traces>> {
+    TRACES.get().cloned()
 }
 
 /// Waits until the queued lines are written, unless an output is blocked. Call this before exiting.
@@ -125,18 +162,24 @@ struct LogLayer {
     /// exclude the event.
     targets: Targets,
     outputs: Outputs,
+    /// Whether another layer exports spans. This layer filters for both.
+    has_traces: bool,
 }
 
 impl<S: Subscriber> Layer<S> for LogLayer {
     fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
         // The macro `enabled!` calls this with metadata that is neither a span nor an event, so
-        // this excludes spans instead of testing for events.
-        !metadata.is_span() && self.logs(metadata.target(), *metadata.level())
+        // this tests for spans instead of events.
+        if metadata.is_span() {
+            return self.has_traces && Traces::exports(metadata);
+        }
+        self.logs(metadata.target(), *metadata.level())
     }
 
     fn max_level_hint(&self) -> Option<LevelFilter> {
         let levels = self.targets.iter().map(|(_, level)| level);
-        levels.chain(self.targets.default_level()).chain([self.level]).max()
+        let spans = self.has_traces.then_some(LevelFilter::INFO);
+        levels.chain(self.targets.default_level()).chain(spans).chain([self.level]).max()
     }
 
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
@@ -473,6 +516,7 @@ mod tests {
             level: LevelFilter::INFO,
             targets: parse_targets(filter).expect("parse the filter"),
             outputs: Outputs(Vec::new()),
+            has_traces: false,
         };
         assert!(!log("").logs("h2::codec", Level::TRACE));
 
@@ -488,7 +532,12 @@ mod tests {
     #[test]
     fn other_crates_log_only_warnings_and_errors() {
         let outputs = Outputs(Vec::new());
-        let log = LogLayer { level: LevelFilter::DEBUG, targets: Targets::new(), outputs };
+        let log = LogLayer {
+            level: LevelFilter::DEBUG,
+            targets: Targets::new(),
+            outputs,
+            has_traces: false,
+        };
         assert_eq!(log.level_of("balsa_node::builder"), LevelFilter::DEBUG);
         assert_eq!(log.level_of("h2::proto"), LevelFilter::WARN);
         assert_eq!(log.level_of("balsamic"), LevelFilter::WARN);

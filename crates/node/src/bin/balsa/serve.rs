@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{env, io};
 
-use balsa_node::api::{Listener, Listeners, Metrics, ServeError, Server, StartupProbes, Traces};
+use balsa_node::api::{Listener, Listeners, Metrics, ServeError, Server, StartupProbes};
 use balsa_node::config::{ClusterConfig, Encryption, ListenAddress, PortSharing, Tls, TlsError};
 use balsa_node::replica::{self, DataDir, NodeError, ReplacementOutcome, Restart};
 use balsa_node::{Client, Node, NodeStartError};
@@ -294,7 +294,7 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
         tracing::info!(%address, "setting member local address");
     }
 
-    let traces = config.traces.as_ref().map(|(collector, rate)| Traces::start(collector, *rate));
+    let traces = log::traces();
 
     let metrics = Metrics::new(&config.name, config.metrics_level)
         .with_traces(traces.clone())

@@ -7,7 +7,7 @@ use std::time::Duration;
 use std::{fs, thread};
 
 use balsa_node::NodeBuilder;
-use balsa_node::api::{self, Collector, ConsoleMode, MetricsLevel};
+use balsa_node::api::{self, ConsoleMode, MetricsLevel};
 use balsa_node::backup::{Archive, RebuildConfig};
 use balsa_node::config::{
     AuthConfig, AutoCompaction, ClientLimits, ClusterConfig, CorruptionChecks, Encryption,
@@ -79,8 +79,6 @@ pub(crate) struct Settings {
     // The process.
     pub log: LogConfig,
     pub metrics_level: MetricsLevel,
-    /// The trace collector and the sampling rate, from [`otlp::traces`].
-    pub traces: Option<(Collector, Option<u32>)>,
     pub stop_with_stdin: bool,
     pub pid_file: Option<PathBuf>,
 }
@@ -127,7 +125,7 @@ impl Settings {
         config.revision_bump = revision_bump(values)?;
         config.root_password = root_password(values)?;
         config.rebuild = rebuild(values)?;
-        config.traces = otlp::traces(values, warnings)?;
+        config.log.traces = otlp::traces(values, warnings)?;
         config.api.pushed_metrics = otlp::pushed_metrics(values, warnings)?;
 
         if values.get(CONSOLE_READ_ONLY).switch()? {

@@ -237,7 +237,7 @@ mod tests {
     /// The collectors of traces and of metrics.
     fn collectors(line: &str) -> [Collector; 2] {
         let (config, _) = read_line(&format!("{BOTH} {line}"));
-        [config.traces.expect(line).0, config.api.pushed_metrics.expect(line).0]
+        [config.log.traces.expect(line).0, config.api.pushed_metrics.expect(line).0]
     }
 
     #[test]
@@ -252,7 +252,7 @@ mod tests {
             (&format!("{BOTH} …METRICS_CLIENT_KEY=key"), [true, false]),
         ] {
             let (config, _) = read_line(line);
-            let found = [config.traces.is_some(), config.api.pushed_metrics.is_some()];
+            let found = [config.log.traces.is_some(), config.api.pushed_metrics.is_some()];
             assert_eq!(found, expected, "{line}");
         }
     }
@@ -281,7 +281,7 @@ mod tests {
             let (config, _) = read_line(&line);
             let (collector, interval) = config.api.pushed_metrics.expect("metrics are pushed");
             assert_eq!((interval.as_secs(), collector.service.as_deref()), (seconds, service));
-            assert_eq!(config.traces.expect("tracing is on").1, rate);
+            assert_eq!(config.log.traces.expect("tracing is on").1, rate);
         }
     }
 
