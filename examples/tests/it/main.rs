@@ -4,4 +4,5 @@ mod conformance;
 mod custom_log;
 mod run;
 mod services;
+mod telemetry;
 mod upgrade;
