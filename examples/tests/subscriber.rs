@@ -8,10 +8,12 @@ use std::time::Duration;
 
 use balsa_node::Node;
 use balsa_node::api::Server;
+use balsa_raft::{Replicated, ReplicatedNode};
 use balsa_testkit::ports;
 use opentelemetry::trace::{SpanKind, Status, TraceContextExt as _, TraceId, TracerProvider as _};
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanProcessor};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tracing::field::Field;
@@ -122,6 +124,35 @@ async fn a_call_of_an_embedded_server_continues_the_trace_of_its_client() {
     assert_eq!(names(trace), ["admission", "apply", "commit", put, "proposal", "respond", "sync"]);
     let call = received().spans.iter().find(|span| span.name == put).cloned().expect(put);
     assert_eq!((call.span_kind, call.parent_span_id), (SpanKind::Server, 1.into()));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_with_its_own_state_machine_is_named_and_traced() {
+    #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+    struct Total(u64);
+
+    impl Replicated for Total {
+        type Command = u64;
+        type Reply = ();
+
+        fn apply(&mut self, amount: u64) {
+            tracing::info!(target: "balsa_test", "adding");
+            self.0 += amount;
+        }
+    }
+
+    drop(received());
+    let directory = tempfile::tempdir().expect("create a directory");
+    let builder = ReplicatedNode::<Total>::builder().name("total").data_dir(directory.path());
+    let node = builder.start().await.expect("start a node");
+    node.write(1).await.expect("write");
+    let (write, trace) = new_trace();
+    node.write(2).instrument(write).await.expect("write");
+    node.stop().await.expect("stop the node");
+
+    assert_eq!(names(trace), ["apply", "caller", "commit", "proposal", "sync"]);
+    let event = (Some("total".to_owned()), "adding".to_owned());
+    assert!(received().events.contains(&event));
 }
 
 fn new_trace() -> (Span, TraceId) {

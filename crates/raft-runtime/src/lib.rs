@@ -73,7 +73,7 @@ pub use start::{
     Availability, InitialState, LostTail, OpenedNode, RecoveredNode, StartReport, StartedNode,
     StateAccess,
 };
-pub use telemetry::{Span, Trace};
+pub use telemetry::Trace;
 pub use workers::{
     CallError, Guard, Leadership, NoopObserver, Observer, WorkerHandle, WorkerSet, panic_message,
     yield_now,

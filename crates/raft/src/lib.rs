@@ -129,10 +129,12 @@
 //! | `raft_snapshot_invalid` | 1 while the state [does not survive a snapshot](Replicated#snapshots), which makes the log grow |
 //! | `raft_reply_table_bytes` | see [`Builder::reply_table_bytes`] |
 //!
-//! The node logs through [`tracing`]. At the level `debug` it creates the spans `write`, `read`,
-//! `apply`, `prepare_snapshot` and `restore_snapshot`. The first two are children of the caller's
-//! span. To follow a write through all members, run the write in a [`Trace`] and collect its
-//! [`Span`]s with an [`Observer`](config::Observer).
+//! The node logs through [`tracing`], inside a span `node` whose field `member` is its name. At the
+//! level `debug` it creates the spans `write`, `read`, `apply`, `prepare_snapshot` and
+//! `restore_snapshot`. The first two are children of the caller's span. With a
+//! `tracing-opentelemetry` layer, the caller's trace also gets
+//! [the steps of each request](balsa_raft_runtime::telemetry#logs-and-traces) on all members. A
+//! sampled write has a log entry of its own.
 //!
 //! # Features
 //!
@@ -153,9 +155,7 @@ mod planted;
 
 pub use balsa_raft_core::{Index, NodeId, Status, Term};
 pub use balsa_raft_net::{MemberChange, MemberStatus};
-pub use balsa_raft_runtime::{
-    DataDir, FormatVersions, NodeError, NotReady, Span, StartError, Trace, config,
-};
+pub use balsa_raft_runtime::{DataDir, FormatVersions, NodeError, NotReady, StartError, config};
 pub use machine::{
     Batch, BoxError, Codec, Damaged, MessagePack, Migration, Postcard, Replicated, Resolution, Row,
     RowChanges, SnapshotWriter, StateMachine, Transient, UnresolvedWrite,

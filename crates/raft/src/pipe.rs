@@ -35,7 +35,9 @@ pub(crate) fn tee(
 ) -> io::Result<()> {
     thread::scope(|scope| {
         let (sender, receiver) = sync_channel(CHUNKS);
-        let read = move || read(&mut PipeReader { receiver, chunk: Bytes::new() });
+        let span = tracing::Span::current();
+        let read =
+            move || span.in_scope(|| read(&mut PipeReader { receiver, chunk: Bytes::new() }));
         let reader = builder().spawn_scoped(scope, read)?;
 
         let mut error = None;

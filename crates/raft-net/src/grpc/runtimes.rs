@@ -56,6 +56,8 @@ async fn start_thread(stop: CancellationToken) -> io::Result<Handle> {
             let _ = sender.send(Err(error));
         }
     };
-    thread::Builder::new().name("balsa-transfer".to_owned()).spawn(run)?;
+    // In a node, this span names the member in the thread's events.
+    let span = tracing::Span::current();
+    thread::Builder::new().name("balsa-transfer".to_owned()).spawn(move || span.in_scope(run))?;
     started.await.map_err(io::Error::other)?
 }

@@ -57,7 +57,8 @@ mod status;
 pub(crate) use events::EventMetrics;
 pub use member::{MemberGuard, MemberSpan};
 pub use registry::{Family, Kind, Registry, Series, doubling};
-pub use spans::{CallPhases, STEP_TARGET, Span, Trace};
+pub(crate) use spans::Span;
+pub use spans::{CallPhases, STEP_TARGET, Trace};
 pub(crate) use status::{StatusMetrics, sample_regularly};
 
 #[cfg(test)]

@@ -121,7 +121,7 @@ impl CallPhases {
 /// outcome tells which step it was, and whether it took place at all. The span therefore gets its
 /// name and its parent at the end, and is not exported if it is dropped before that.
 #[derive(Debug)]
-pub struct Span(Option<tracing::Span>);
+pub(crate) struct Span(Option<tracing::Span>);
 
 impl Span {
     /// Whether the subscriber wants the spans of steps.

@@ -14,6 +14,7 @@ use balsa_raft_runtime::config::{
     ClusterConfig, DataDir, InitialMember, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig,
 };
 use balsa_raft_runtime::environment::{BoxFuture, Executor};
+use balsa_raft_runtime::telemetry::MemberSpan;
 use balsa_raft_runtime::{Settings, StartError, StateAccess};
 use bytes::Bytes;
 
@@ -383,7 +384,8 @@ fn start(
     program: Arc<dyn AnyProgram>,
     open: Open,
 ) -> BoxFuture<Result<Arc<Inner>, StartError>> {
-    Box::pin(open_and_run(settings, config, program, open))
+    let member = MemberSpan::new(&settings.name);
+    Box::pin(member.run(Box::pin(open_and_run(settings, config, program, open))))
 }
 
 async fn open_and_run(

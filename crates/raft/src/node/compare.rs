@@ -237,7 +237,7 @@ impl Comparer {
         match &result {
             Ok(_) => self.alarm.set(0),
             Err(error @ CompareError::Diverged { .. }) => {
-                tracing::error!(%error, "replicas have diverged");
+                self.node.span().in_scope(|| tracing::error!(%error, "replicas have diverged"));
                 self.alarm.set(1);
             }
             Err(_) => {}

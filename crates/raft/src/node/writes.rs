@@ -275,7 +275,7 @@ impl Inner {
                 return Err(give_up(write, error.into()));
             }
 
-            tracing::debug!(%error, "retrying a write");
+            node.span().in_scope(|| tracing::debug!(%error, "retrying a write"));
             self.metrics.retries.increment(1);
         }
     }
