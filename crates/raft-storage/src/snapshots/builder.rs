@@ -136,7 +136,7 @@ impl SnapshotBuilder {
             };
 
             let record = match known.get(name.as_str()).filter(is_linked) {
-                Some(record) => (*record).clone(),
+                Some(record) => self.inherit(record)?,
                 None => {
                     self.checksum_file(&name).map_err(|error| self.failed("read", &name, error))?
                 }
@@ -169,6 +169,18 @@ impl SnapshotBuilder {
         file.write_at(0, &manifest.encode())?;
         file.sync()?;
         files.sync_dir(&self.directory)
+    }
+
+    /// Takes over the record of a file that the previous snapshot has too. If its length has
+    /// changed, the state itself is damaged, and another snapshot would not help.
+    fn inherit(&self, record: &FileRecord) -> Result<FileRecord, StorageError> {
+        let name = &record.name;
+        let length = self.registry.files.open(&self.path(name)).and_then(|file| file.length());
+        if length.map_err(|error| self.failed("read", name, error))? != record.length {
+            let what = "its length has changed since the previous snapshot";
+            return Err(StorageError::corrupt(format!("the state's file {name}"), what));
+        }
+        Ok(record.clone())
     }
 
     /// Checksums and syncs a file.
