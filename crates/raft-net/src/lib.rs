@@ -17,9 +17,85 @@
 //! never waits behind a snapshot. The module `local` connects nodes within one process. Use it as
 //! the model for a transport of your own, such as one for QUIC.
 //!
-//! # Example
+//! # Examples
 //!
-//! A transport encodes a frame, and its peer decodes it:
+//! One node sends a vote to another over gRPC. The receiver needs a [`PeerService`], which decides
+//! whom it accepts:
+//!
+//! ```
+//! # #[cfg(feature = "grpc")]
+//! # #[tokio::main]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! use std::net::TcpListener;
+//! use std::sync::Arc;
+//! use std::time::Duration;
+//!
+//! use balsa_raft_net::grpc::{GrpcConfig, GrpcTransport};
+//! use balsa_raft_net::raft_core::{Body, Incarnation, Message, NodeId, Term};
+//! use balsa_raft_net::*;
+//!
+//! /// Knows no members, and so accepts every node of its cluster.
+//! struct NoMembers;
+//!
+//! #[async_trait::async_trait]
+//! impl MemberService for NoMembers {
+//!     fn view(&self) -> Option<ClusterView> { None }
+//!     fn record(&self, _: NodeId) -> MemberRecord {
+//!         MemberRecord { storage_id: None, is_removed: false }
+//!     }
+//!     fn is_newer_than_own_record(&self, _: NodeId) -> bool { false }
+//!     async fn join(&self, _: JoinRequest) -> JoinStatus { JoinStatus::NotLeader }
+//!     async fn change(&self, _: MemberChange, _: Duration) -> ChangeOutcome {
+//!         Err(ChangeRejection::MemberNotFound.into())
+//!     }
+//! }
+//!
+//! // A real node draws its storage id at random once, and its incarnation at each start.
+//! let [one, two] = [1, 2].map(|id| Identity {
+//!     lineage: Lineage::new("example", 7),
+//!     node: NodeId(id),
+//!     incarnation: Incarnation(id),
+//!     storage_id: id,
+//!     is_read_replica: false,
+//! });
+//!
+//! // Node 2 listens, and passes the frames that arrive to a channel.
+//! let (frames, mut arrived) = tokio::sync::mpsc::unbounded_channel();
+//! let on_event = move |event| {
+//!     if let TransportEvent::Frame { from, frame, .. } = event {
+//!         let _ = frames.send((from, frame));
+//!     }
+//! };
+//! let receiver = GrpcTransport::new(GrpcConfig::default());
+//! receiver.connect(two, Box::new(on_event)).await;
+//! let listener = TcpListener::bind("127.0.0.1:0")?;
+//! let addresses = vec![listener.local_addr()?.into()];
+//! let service = PeerService::running(two.handshake(), Arc::new(NoMembers), None);
+//! receiver.serve(listener, Arc::new(service))?;
+//!
+//! // Node 1 connects in the background. A frame may be lost until then, so wait.
+//! let sender = GrpcTransport::new(GrpcConfig::default());
+//! sender.connect(one, Box::new(|_| ())).await;
+//! sender.set_peers(vec![Peer { id: two.node, name: "two".into(), addresses, storage_id: None }]);
+//! while sender.handshake(two.node).is_none() {
+//!     tokio::time::sleep(Duration::from_millis(10)).await;
+//! }
+//!
+//! let body = Body::VoteReply { granted: true };
+//! let message = Message { from: one.node, to: two.node, term: Term(1), body };
+//! let frame = Frame::new(FrameBody::Raft(message));
+//! sender.send(two.node, frame.clone());
+//! assert_eq!(arrived.recv().await, Some((one.node, frame)));
+//!
+//! sender.close().await;
+//! receiver.close().await;
+//! # Ok(())
+//! # }
+//! # #[cfg(not(feature = "grpc"))]
+//! # fn main() {}
+//! ```
+//!
+//! A transport of your own encodes each frame, and its peer decodes it:
 //!
 //! ```
 //! use balsa_raft_net::raft_core::{Body, Message, NodeId, Term};
