@@ -50,6 +50,7 @@
 //! |---|---|
 //! | keep the state in memory | [`Replicated`], [`Builder::start`] |
 //! | keep it in SQLite, redb or files | [`StateMachine`], [`Builder::start_with`] |
+//! | keep a large state in RocksDB, with snapshots of hard links | [`FileStateMachine`], [`Checkpointed`] |
 //! | write | [`write`](ReplicatedNode::write), [`write_batch`](ReplicatedNode::write_batch), [`write_with_key`](ReplicatedNode::write_with_key) |
 //! | find out what became of a write that timed out | [`resolve`](ReplicatedNode::resolve) |
 //! | read, or wait for a change | [`read`](ReplicatedNode::read), [`read_local`](ReplicatedNode::read_local), [`wait_for`](ReplicatedNode::wait_for) |
@@ -144,6 +145,8 @@
 //! - `tls-aws-lc`: aws-lc-rs as the crypto provider of TLS. Without it, Balsa leaves that choice to
 //!   your program, which installs a provider of rustls before it loads certificates.
 //! - `testing`: `TestCluster` and `Samples`, for the tests of your state machine.
+//! - `rocksdb-example`: builds the example `rocksdb_store` and its tests. It adds nothing to the
+//!   library.
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
@@ -157,8 +160,9 @@ pub use balsa_raft_core::{Index, NodeId, Status, Term};
 pub use balsa_raft_net::{MemberChange, MemberStatus};
 pub use balsa_raft_runtime::{DataDir, FormatVersions, NodeError, NotReady, StartError, config};
 pub use machine::{
-    Batch, BoxError, Codec, Damaged, MessagePack, Migration, Postcard, Replicated, Resolution, Row,
-    RowChanges, SnapshotWriter, StateMachine, Transient, UnresolvedWrite,
+    Batch, BoxError, Checkpointed, Codec, Damaged, FileStateMachine, MessagePack, Migration,
+    Postcard, Replicated, Resolution, Row, RowChanges, SnapshotWriter, StateMachine, Transient,
+    UnresolvedWrite,
 };
 pub use node::{BackupError, Builder, CompareError, ErrorSource, ReplicatedNode, ReplicationError};
 #[cfg(feature = "planted-bugs")]

@@ -1,7 +1,8 @@
 //! Runs a state machine on raw log entries.
 //!
 //! A snapshot has two files: the bytes that the state machine writes, and the rows of the
-//! [`ReplyTable`].
+//! [`ReplyTable`]. For a [`FileStateMachine`](super::FileStateMachine), a marker and
+//! [the state's own files](snapshot_files) take the place of those bytes.
 
 use std::io::{self, BufWriter, Read, Write};
 use std::path::PathBuf;
@@ -18,6 +19,7 @@ use super::checks::{SnapshotHealth, StateChecks};
 use super::reply_table::{Outcome, ReplyTable};
 use super::session::{FORMAT, Header, MARK_FORMAT};
 use super::snapshot::InvalidState;
+use super::snapshot_files::{self, CapturedFiles, MARKER_FILE};
 use super::{AnyProgram, AnyState, BoxError, Damaged, Release, Row, SnapshotWriter, decode};
 use crate::pipe;
 
@@ -26,7 +28,7 @@ const STATE_FILE: &str = "replicated-state";
 /// so that a reader can check the version before it replaces its state.
 const TABLE_FILE: &str = "replicated-rows";
 /// How many bytes of a snapshot are read or written at a time.
-const CHUNK_BYTES: usize = 1 << 20;
+pub(super) const CHUNK_BYTES: usize = 1 << 20;
 
 /// Wraps the user's state machine and its reply table, and implements [`RawStateMachine`] for the
 /// Raft driver.
@@ -117,11 +119,14 @@ impl Applier {
     ) -> Result<Box<dyn SnapshotJob>, StorageError> {
         let known = self.checks.known.of(self.data_version());
         let prepared =
-            self.checks.allow_snapshot().and_then(|()| self.state.prepare_snapshot_in(known));
+            self.checks.allow_snapshot().and_then(|()| match self.state.as_file_state() {
+                Some(files) => files.capture().map(CapturedState::Files),
+                None => self.state.prepare_snapshot_in(known).map(CapturedState::Stream),
+            });
         let rows = self.table.rows();
         planted!(SnapshotOmitsReplies, let rows = ReplyTable::new(self.applied()).rows());
         Ok(Box::new(Snapshot {
-            write_state: prepared.map_err(failed("take a snapshot of"))?,
+            state: prepared.map_err(failed("take a snapshot of"))?,
             rows,
             applied: self.applied(),
             purpose,
@@ -236,15 +241,20 @@ impl RawStateMachine for Applier {
             }
         };
 
-        let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
+        let mut stream = StateStream::new(source);
         stream.fill().map_err(|error| restore_failed(error.into()))?;
         let mut table = read_table(&stream.rows, self.release()).map_err(rejected(&place))?;
+        check_kind(stream.has_files, self.release()).map_err(rejected(&place))?;
         // The rows in a cluster's first snapshot were written before the cluster existed, so take
         // the position and the membership from the snapshot's metadata.
         table.applied = stream.source.meta().clone();
 
-        self.checks.known = self.state.restore_snapshot(&mut stream).map_err(restore_failed)?;
-        io::copy(&mut stream, &mut io::sink()).map_err(|error| restore_failed(error.into()))?;
+        if let Some(files) = self.state.as_file_state_mut().filter(|_| stream.has_files) {
+            files.install(stream.source).map_err(restore_failed)?;
+        } else {
+            self.checks.known = self.state.restore_snapshot(&mut stream).map_err(restore_failed)?;
+            io::copy(&mut stream, &mut io::sink()).map_err(|error| restore_failed(error.into()))?;
+        }
         self.checks
             .expected
             .take_if(|expected| expected.position.index <= table.applied.position.index);
@@ -290,14 +300,19 @@ impl Validator for MachineValidator {
     /// [`AnyState::restore_snapshot`], which would replace the state.
     fn check_snapshot(&self, source: &mut dyn SnapshotSource) -> Result<(), StorageError> {
         let place = format!("the snapshot at {}", source.meta().position);
-        let mut stream = StateStream { source, chunk: Bytes::new(), rows: Vec::new() };
+        let mut stream = StateStream::new(source);
         let invalid = |error| StorageError::io("open", &*place, error);
         stream.fill().map_err(invalid)?;
         let rows = std::mem::take(&mut stream.rows);
-        io::copy(&mut stream, &mut io::sink()).map_err(invalid)?;
+        if stream.has_files {
+            snapshot_files::check(stream.source).map_err(invalid)?;
+        } else {
+            io::copy(&mut stream, &mut io::sink()).map_err(invalid)?;
+        }
 
         let table = decode::<Vec<Row>>(&rows).and_then(ReplyTable::from_rows);
         let table = table.map_err(io::Error::other).map_err(invalid)?;
+        check_kind(stream.has_files, self.0.release()).map_err(rejected(&place))?;
         let version = table.data_version();
         version.map_or(Ok(()), |data| self.0.release().check_knows(data)).map_err(rejected(&place))
     }
@@ -306,22 +321,24 @@ impl Validator for MachineValidator {
 /// A snapshot sink that checks whether this program can use a snapshot, without installing it.
 ///
 /// The sink keeps only the reply table. `finish` fails if this release does not support the version
-/// or the codec of the data.
+/// or the codec of the data, or the kind of the snapshot.
 pub(crate) struct SnapshotCheck {
     is_in_table: bool,
+    has_files: bool,
     rows: Vec<u8>,
     release: Release,
 }
 
 impl SnapshotCheck {
     pub(crate) fn new(release: Release) -> SnapshotCheck {
-        SnapshotCheck { is_in_table: false, rows: Vec::new(), release }
+        SnapshotCheck { is_in_table: false, has_files: false, rows: Vec::new(), release }
     }
 }
 
 impl SnapshotSink for SnapshotCheck {
     fn begin_file(&mut self, name: &str) -> Result<(), StorageError> {
         self.is_in_table = name == TABLE_FILE;
+        self.has_files |= name == MARKER_FILE;
         Ok(())
     }
 
@@ -338,7 +355,8 @@ impl SnapshotSink for SnapshotCheck {
 
     fn finish(self: Box<Self>, meta: SnapshotMeta) -> Result<(), StorageError> {
         let place = format!("the snapshot at {}", meta.position);
-        read_table(&self.rows, self.release).map(drop).map_err(rejected(&place))
+        read_table(&self.rows, self.release).map_err(rejected(&place))?;
+        check_kind(self.has_files, self.release).map_err(rejected(&place))
     }
 }
 
@@ -349,6 +367,15 @@ fn read_table(file: &[u8], release: Release) -> Result<ReplyTable, BoxError> {
         release.check_knows(data)?;
     }
     Ok(table)
+}
+
+/// Fails for a snapshot of files if this program reads only streams.
+fn check_kind(has_files: bool, release: Release) -> Result<(), &'static str> {
+    if has_files && !release.has_files {
+        return Err("it holds the files of a `FileStateMachine`, which this program does not \
+                    implement: upgrade this node");
+    }
+    Ok(())
 }
 
 fn failed(operation: &'static str) -> impl Fn(BoxError) -> StorageError {
@@ -391,12 +418,17 @@ pub(crate) enum SnapshotPurpose {
 
 /// A state that is written to a snapshot while later entries are applied.
 struct Snapshot {
-    write_state: SnapshotWriter,
+    state: CapturedState,
     rows: Vec<(u64, Bytes)>,
     applied: SnapshotMeta,
     purpose: SnapshotPurpose,
     turn: Arc<Mutex<()>>,
     health: Arc<SnapshotHealth>,
+}
+
+enum CapturedState {
+    Stream(SnapshotWriter),
+    Files(CapturedFiles),
 }
 
 impl SnapshotJob for Snapshot {
@@ -415,10 +447,18 @@ impl SnapshotJob for Snapshot {
         let rows: Vec<_> = self.rows.iter().map(|(key, row)| (key, &row[..])).collect();
         sink.begin_file(TABLE_FILE)?;
         sink.write(&postcard::to_stdvec(&rows).expect("rows are encodable"))?;
+        let write_state = match self.state {
+            CapturedState::Files(files) => {
+                files.write(sink)?;
+                return Ok(self.applied);
+            }
+            CapturedState::Stream(write_state) => write_state,
+        };
+
         sink.begin_file(STATE_FILE)?;
         let out = pipe::writer(|bytes| sink.write(bytes).map_err(io::Error::other));
         let mut out = BufWriter::with_capacity(CHUNK_BYTES, out);
-        let written = (self.write_state)(&mut out).and_then(|()| Ok(out.flush()?));
+        let written = write_state(&mut out).and_then(|()| Ok(out.flush()?));
         self.health.record(written.as_ref().copied());
         written.map_err(failed("take a snapshot of"))?;
         Ok(self.applied)
@@ -431,10 +471,17 @@ struct StateStream<'a> {
     source: &'a mut dyn SnapshotSource,
     chunk: Bytes,
     rows: Vec<u8>,
+    /// Whether the snapshot has no stream. The state's files are then next in `source`.
+    has_files: bool,
 }
 
-impl StateStream<'_> {
-    /// Reads chunks until it has some bytes of the state machine's file, or the snapshot ends.
+impl<'a> StateStream<'a> {
+    fn new(source: &'a mut dyn SnapshotSource) -> StateStream<'a> {
+        StateStream { source, chunk: Bytes::new(), rows: Vec::new(), has_files: false }
+    }
+
+    /// Reads chunks until it has some bytes of the state machine's file, the snapshot turns out to
+    /// have files instead, or it ends.
     fn fill(&mut self) -> io::Result<()> {
         while self.chunk.is_empty() {
             let Some(chunk) = self.source.next_chunk(CHUNK_BYTES).map_err(io::Error::other)? else {
@@ -443,10 +490,11 @@ impl StateStream<'_> {
             match chunk.file.as_str() {
                 STATE_FILE => self.chunk = chunk.bytes,
                 TABLE_FILE => self.rows.extend_from_slice(&chunk.bytes),
-                file => {
-                    let why = format!("it has an unknown file {file:?}: upgrade this node");
-                    return Err(io::Error::other(why));
+                MARKER_FILE => {
+                    self.has_files = true;
+                    break;
                 }
+                file => return Err(snapshot_files::unknown_file(file)),
             }
         }
         Ok(())

@@ -12,6 +12,7 @@ use balsa_raft_core::{Entry, EntryKind};
 use balsa_raft_storage::StorageError;
 
 use super::applier::{machine_error, rejected};
+use super::checkpointed::FileState;
 use super::checks::StateChecks;
 use super::reply_table::{Outcome, ReplyTable};
 use super::session::{Header, MARK_FORMAT, Proposal};
@@ -67,6 +68,8 @@ pub(crate) trait AnyState: Any + Send + Sync {
     fn prepare_snapshot_in(&self, known: KnownFields) -> Result<SnapshotWriter, BoxError>;
     fn prepare_digest(&self) -> Result<Option<SnapshotWriter>, BoxError>;
     fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<KnownFields, BoxError>;
+    fn as_file_state(&self) -> Option<&dyn FileState>;
+    fn as_file_state_mut(&mut self) -> Option<&mut dyn FileState>;
 }
 
 impl dyn AnyState {
@@ -154,5 +157,13 @@ impl<S: StateMachine> AnyState for TypedState<S> {
 
     fn restore_snapshot(&mut self, snapshot: &mut dyn Read) -> Result<KnownFields, BoxError> {
         self.state.restore_snapshot_in(snapshot)
+    }
+
+    fn as_file_state(&self) -> Option<&dyn FileState> {
+        self.state.as_file_state()
+    }
+
+    fn as_file_state_mut(&mut self) -> Option<&mut dyn FileState> {
+        self.state.as_file_state_mut()
     }
 }

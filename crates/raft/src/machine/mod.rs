@@ -17,6 +17,7 @@
 //! how this works when only one of two releases has a field.
 
 mod applier;
+mod checkpointed;
 mod checks;
 mod codec;
 mod difference;
@@ -29,12 +30,14 @@ mod replicated;
 mod reply_table;
 mod session;
 pub(crate) mod snapshot;
+mod snapshot_files;
 mod state_machine;
 #[cfg(test)]
 mod tests;
 mod text;
 mod transient;
 
+pub use checkpointed::{Checkpointed, FileStateMachine};
 pub use codec::{Codec, MessagePack, Postcard};
 pub use migration::Migration;
 pub use replicated::Replicated;
@@ -53,6 +56,7 @@ use fingerprint::{digest, fingerprint};
 pub(crate) use program::{Commands, DataVersion, FIRST_VERSION, Program, Release};
 pub(crate) use reply_table::Outcome;
 pub(crate) use session::{FORMAT, MARK_FORMAT, PendingWrite, Session};
+pub(crate) use snapshot_files::shared_files;
 
 /// Decodes one of the library's own values, which must fill all of `bytes`.
 fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, BoxError> {

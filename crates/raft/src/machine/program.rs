@@ -43,12 +43,19 @@ pub(crate) struct DataVersion {
 pub(crate) struct Release {
     pub(crate) version: u32,
     pub(crate) is_in_memory: bool,
+    /// Whether the state's snapshots are files instead of a stream.
+    pub(crate) has_files: bool,
     codec: &'static str,
 }
 
 impl Release {
     pub(crate) fn of<S: StateMachine>() -> Release {
-        Release { version: S::VERSION, is_in_memory: S::IN_MEMORY, codec: name_of(&S::codec()) }
+        Release {
+            version: S::VERSION,
+            is_in_memory: S::IN_MEMORY,
+            has_files: S::IS_FILE_STATE,
+            codec: name_of(&S::codec()),
+        }
     }
 
     /// Describes data that has the given `version` and is encoded with this release's codec.

@@ -8,6 +8,7 @@ use balsa_raft_core::{Entry, EntryKind, Index};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::checkpointed::FileState;
 use super::checks::StateChecks;
 use super::reply_table::{Outcome, ReplyTable};
 use super::session::{MARK_FORMAT, Proposal};
@@ -24,7 +25,9 @@ pub type Row = (u64, Vec<u8>);
 pub type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), BoxError> + Send>;
 
 /// A replicated state of any size, usually in an embedded database such as SQLite or redb. For a
-/// state in memory, implement [`Replicated`](crate::Replicated) instead, which is shorter.
+/// state in memory, implement [`Replicated`](crate::Replicated) instead, which is shorter. Each
+/// snapshot writes the whole state, so for a large state in RocksDB or in similar files, implement
+/// [`FileStateMachine`](crate::FileStateMachine).
 ///
 /// Beside its own data, the machine stores some opaque [rows](Row) for the library, in the same
 /// transactions. They record which log entries the state includes, and the replies to recent
@@ -167,6 +170,10 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     /// changes the commands or the state.
     const VERSION: u32 = 1;
 
+    /// Whether [`StateMachine::as_file_state`] returns something.
+    #[doc(hidden)]
+    const IS_FILE_STATE: bool = false;
+
     /// Returns all rows that [`StateMachine::apply_batch`] has stored, in any order. A new state
     /// has no rows. The node uses them to find out which entries the state includes after a
     /// restart.
@@ -251,6 +258,24 @@ pub trait StateMachine: Send + Sync + Sized + 'static {
     #[doc(hidden)]
     fn check_initial_state(&self) -> Result<(), BoxError> {
         Ok(())
+    }
+
+    /// The files of a [`Checkpointed`](crate::Checkpointed) state, whose snapshots are not streams.
+    #[doc(hidden)]
+    fn as_file_state(&self) -> Option<&dyn FileState> {
+        None
+    }
+
+    /// Like [`StateMachine::as_file_state`], for installing a snapshot.
+    #[doc(hidden)]
+    fn as_file_state_mut(&mut self) -> Option<&mut dyn FileState> {
+        None
+    }
+
+    /// The name of the application's own type, from which the application gets its default name.
+    #[doc(hidden)]
+    fn application_type_name() -> &'static str {
+        std::any::type_name::<Self>()
     }
 
     /// Replaces the state by a snapshot, usually of another node. A crash must leave the old state

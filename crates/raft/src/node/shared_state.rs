@@ -1,25 +1,28 @@
 //! Shares a state machine between the apply worker and readers.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use crate::machine::{Applier, MARK_FORMAT, Outcome, SnapshotHealth};
+use crate::machine::{Applier, MARK_FORMAT, Outcome, SnapshotHealth, shared_files};
 use balsa_panics::lock;
 use balsa_raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta};
 use balsa_raft_net::MemberStatus;
-use balsa_raft_storage::{RawStateMachine, SnapshotJob, SnapshotSource, StorageError, Validator};
+use balsa_raft_storage::{
+    RawStateMachine, SnapshotJob, SnapshotSource, SnapshotStore, StorageError, Validator,
+};
 
 use super::checkpoint_file::CheckpointFile;
 use super::compare::Digests;
 use super::key_window::KeyWindow;
 use super::state_lock::StateLock;
 use super::telemetry::Metrics;
-use balsa_raft_runtime::MemberRecords;
 use balsa_raft_runtime::environment::{Environment, watch};
 use balsa_raft_runtime::membership;
 use balsa_raft_runtime::panic_message;
+use balsa_raft_runtime::{MemberRecords, StateAccess};
 
 const NOT_CLOSED: &str = "a machine that has failed is not used again";
 
@@ -49,6 +52,8 @@ pub(crate) struct SharedState {
     /// A copy of [`Applier::data_version`], which every write reads.
     data_version: AtomicU32,
     pub snapshot_health: Arc<SnapshotHealth>,
+    /// The directory of a state whose snapshots are files.
+    files_root: Option<PathBuf>,
     key_window: Mutex<KeyWindow>,
     environment: Environment,
 }
@@ -70,6 +75,7 @@ impl Machine {
             membership: Mutex::new(applier.applied().membership),
             data_version: AtomicU32::new(applier.data_version()),
             snapshot_health: Arc::clone(&applier.checks.health),
+            files_root: applier.state().as_file_state().map(|files| files.root().to_owned()),
             applier: StateLock::new(Some(applier)),
             is_damaged: AtomicBool::new(false),
             applied,
@@ -275,6 +281,18 @@ impl SharedState {
     pub(crate) fn read_blocking<T>(&self, read: impl FnOnce(&Applier) -> T) -> Option<T> {
         self.applier
             .read_blocking(|applier| applier.as_ref().filter(|_| !self.is_damaged()).map(read))
+    }
+
+    /// What the runtime may know of the state: its members, and the files that the scrub verifies.
+    pub(crate) fn access(self: &Arc<Self>, snapshots: Weak<dyn SnapshotStore>) -> StateAccess {
+        let mut access = StateAccess::new(Arc::clone(self) as _);
+        if let Some(root) = self.files_root.clone() {
+            access.files = Box::new(move || {
+                let files = snapshots.upgrade().map(|snapshots| shared_files(&root, &*snapshots));
+                Ok(files.unwrap_or_default())
+            });
+        }
+        access
     }
 
     fn is_damaged(&self) -> bool {

@@ -3,6 +3,7 @@
 mod backup;
 mod compare;
 mod exactly_once;
+mod file_snapshots;
 mod force;
 mod guest;
 mod initial_state;
