@@ -50,7 +50,7 @@ MOVE_FLAGS = --build "$(TARGET_DIR)/compat" --binaries "$(TARGET_DIR)/release" -
 
 # What `make test-long` runs: these parts, or all.
 PARTS ?=
-LONG_PARTS := lints release types libraries nodes upgrade timings sim instructions console kubebench \
+LONG_PARTS := lints release types libraries large-state nodes upgrade timings sim instructions console kubebench \
 	platforms arm64 packages fuzz faults compat move deploy dist
 # What its part `deploy` runs: these sections of deploy/test, or all.
 DEPLOYMENTS ?=
@@ -124,6 +124,13 @@ long-libraries: deps announce
 	$(WITH_ROCKSDB) cargo test --locked --package balsa-raft-storage --features rocksdb --lib rocksdb
 	cargo test --locked --package balsa-raft-core --features serde --test it serde -- --include-ignored
 	PROPTEST_CASES=10000 cargo test --locked --test fuzz
+
+# Snapshot a user's own state of 1 GB in RocksDB, and kill a member while it receives that snapshot.
+LARGE_STATE := --locked --package balsa-raft --features rocksdb-example --test large_state
+
+long-large-state: deps
+	cargo build $(LARGE_STATE) --example rocksdb_store
+	$(WITH_ROCKSDB) cargo test $(LARGE_STATE) $(ONE_AT_A_TIME) --ignored
 
 long-nodes long-timings: export PROCESS_TESTS_ON := $(abspath $(TARGET_DIR))/release/balsa
 
