@@ -17,7 +17,7 @@ BUILD_QUICK := cargo build --locked --bin balsa --bin kvctl
 # simulated in the quick build instead, which has compiled their dependencies already.
 SIMULATOR := --locked --release --package balsa-sim --no-default-features --features planted-bugs
 # The only other configuration that .ci/run builds. It shares its dependencies with the quick build.
-EXTENDED := --locked --features balsa-node/rocksdb,balsa-sim/planted-bugs
+EXTENDED := --locked --features balsa-node/rocksdb,balsa-raft/rocksdb-example,balsa-sim/planted-bugs
 # All code, for clippy and rustdoc.
 EVERYTHING := $(EXTENDED),balsa-node/s3,balsa-cli/s3,balsa-raft-core/serde
 

@@ -22,7 +22,8 @@ test-extras:
 # Build the server with RocksDB and the simulator with its planted bugs. They are copied, since the
 # next quick build replaces them. Compiling their tests in the same command keeps the cores busy.
 extended: quick-rocksdb console
-	cargo build $(EXTENDED) --bin balsa --bin sim --test embedded --test stores --test planted
+	cargo build $(EXTENDED) --bin balsa --bin sim --test embedded --test stores --test planted \
+		--example rocksdb_store --test large_state
 	mkdir -p $(EXTENDED_DIR)
 	install $(TARGET_DIR)/debug/balsa $(EXTENDED_DIR)
 	install $(TARGET_DIR)/debug/sim $(EXTENDED_DIR)/sim.bin
@@ -30,10 +31,11 @@ extended: quick-rocksdb console
 	printf '#!/bin/sh\n%s exec "$$0.bin" "$$@"\n' '$(WITH_ROCKSDB)' >$(EXTENDED_DIR)/sim
 	chmod +x $(EXTENDED_DIR)/sim
 
-# Test the stores and the embedded node on RocksDB, the course, and the model checker with planted
-# bugs. The simulations that catch planted bugs need the optimized build of `make sim`.
+# Test the stores, the embedded node and a user's state on RocksDB, the course, and the model checker
+# with planted bugs. The simulations that catch planted bugs need the optimized build of `make sim`.
 test-extended: extended
 	$(WITH_ROCKSDB) cargo test $(EXTENDED) --test stores rocksdb
+	$(WITH_ROCKSDB) cargo test $(EXTENDED) --test large_state
 	$(WITH_ROCKSDB) cargo test $(EXTENDED) --test embedded --test planted -- --test-threads=6 --skip mutations::
 
 # Check the web console's sources, and test it in Chromium against the quick build.

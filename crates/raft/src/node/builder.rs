@@ -15,7 +15,7 @@ use balsa_raft_runtime::config::{
 };
 use balsa_raft_runtime::environment::{BoxFuture, Executor};
 use balsa_raft_runtime::telemetry::MemberSpan;
-use balsa_raft_runtime::{Settings, StartError, StateAccess};
+use balsa_raft_runtime::{Settings, StartError};
 use bytes::Bytes;
 
 use super::checkpoint_file::CheckpointFile;
@@ -88,7 +88,7 @@ impl<S: StateMachine> Default for Builder<S> {
             is_strict: false,
         };
 
-        let type_name = std::any::type_name::<S>();
+        let type_name = S::application_type_name();
         let crate_name = type_name.split("::").next().unwrap_or(type_name);
         Builder { settings, config, machine: PhantomData }.application(crate_name)
     }
@@ -428,7 +428,7 @@ async fn open_and_run(
         Arc::clone(&metrics),
     );
     let recovered = opened.recover(Box::new(machine)).await?;
-    let started = recovered.run(StateAccess::new(Arc::clone(&state) as _)).await?;
+    let started = recovered.run(state.access(snapshots.clone())).await?;
 
     let settings = started.settings();
     let node = &started.node.handle;
