@@ -127,6 +127,39 @@ async fn a_call_of_an_embedded_server_continues_the_trace_of_its_client() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_calls_of_both_clients_nest_under_their_caller() {
+    drop(received());
+    let directory = tempfile::tempdir().expect("create a directory");
+    let builder = Node::builder().name("clients").data_dir(directory.path());
+    let node = builder.start().await.expect("start a node");
+    node.client().wait_until_ready().await.expect("the node is ready");
+    let address = ports::address();
+    let server = node.serve(address).expect("start the server");
+    let remote = balsa_node::client::Client::connect([address]).await.expect("connect");
+
+    let mut traces = Vec::new();
+    for client in [node.client().into(), remote] {
+        let (span, trace) = new_trace();
+        client.delete("key").instrument(span).await.expect("delete");
+        traces.push(trace);
+    }
+    server.shutdown().await;
+    node.stop().await.expect("stop the node");
+
+    let find = |trace, name: &str| {
+        let is_it = |span: &&SpanData| span.span_context.trace_id() == trace && span.name == name;
+        received().spans.iter().find(is_it).cloned().expect(name)
+    };
+    for trace in &traces {
+        let call = find(*trace, "balsa.delete");
+        assert_eq!(call.parent_span_id, find(*trace, "caller").span_context.span_id());
+        find(*trace, "apply");
+    }
+    let served = find(traces[1], "etcdserverpb.KV/DeleteRange");
+    assert_eq!(served.parent_span_id, find(traces[1], "balsa.delete").span_context.span_id());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_its_own_state_machine_is_named_and_traced() {
     #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
     struct Total(u64);

@@ -16,7 +16,7 @@ use tonic::transport::{self, channel};
 const DETAILS: &str = "grpc-status-details-bin";
 
 /// tonic's channel, without the header `grpc-status-details-bin` in replies and their trailers. All
-/// of Balsa's clients use it.
+/// of Balsa's clients use it, or call [`without_details`] themselves.
 #[derive(Clone, Debug)]
 pub struct Channel(transport::Channel);
 
@@ -48,10 +48,14 @@ impl Future for ResponseFuture {
     type Output = Result<Response<Body>, transport::Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        let mut response = ready!(Pin::new(&mut self.0).poll(context))?;
-        response.headers_mut().remove(DETAILS);
-        Poll::Ready(Ok(response.map(|body| Body::new(ResponseBody(CatchDrop::new(body))))))
+        Pin::new(&mut self.0).poll(context).map_ok(without_details)
     }
+}
+
+/// Removes the header `grpc-status-details-bin` from a reply and from its trailers.
+pub fn without_details(mut response: Response<Body>) -> Response<Body> {
+    response.headers_mut().remove(DETAILS);
+    response.map(|body| Body::new(ResponseBody(CatchDrop::new(body))))
 }
 
 struct ResponseBody(CatchDrop<Body>);

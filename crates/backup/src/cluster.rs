@@ -6,17 +6,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use balsa_proto::Channel;
-use balsa_proto::STANDBY_METADATA;
+use balsa_client::grpc::{self, Config, Target};
 use balsa_proto::balsa::standby::v1::standby_client::StandbyClient;
 use balsa_proto::balsa::standby::v1::standby_command::Command;
 use balsa_proto::balsa::standby::v1::{self as standby, LeaseGrant, StandbyCommand, UsersVersion};
-use balsa_proto::etcdserverpb::auth_client::AuthClient;
-use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
-use balsa_proto::etcdserverpb::kv_client::KvClient;
-use balsa_proto::etcdserverpb::lease_client::LeaseClient;
-use balsa_proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use balsa_proto::etcdserverpb::watch_client::WatchClient;
 use balsa_proto::etcdserverpb::{
     AuthRoleGetRequest, AuthRoleListRequest, AuthStatusRequest, AuthUserGetRequest,
     AuthUserListRequest, HashKvRequest, HashKvResponse, LeaseLeasesRequest, LeaseTimeToLiveRequest,
@@ -26,11 +19,7 @@ use balsa_proto::mvccpb::KeyValue;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use tokio::time::timeout;
-use tonic::codegen::http::{HeaderMap, HeaderValue};
-use tonic::metadata::MetadataMap;
-use tonic::service::Interceptor;
-use tonic::service::interceptor::InterceptedService;
-use tonic::{Code, Request, Response, Status};
+use tonic::{Code, Response, Status};
 
 use crate::error::Error;
 
@@ -42,15 +31,10 @@ pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many TTLs of leases are looked up at a time.
 const CONCURRENT_LOOKUPS: usize = 64;
 
-/// The key of the gRPC metadata that asks a member to fail a call or a watch at once if the member
-/// knows no leader.
-const REQUIRE_LEADER: &str = "hasleader";
-
 /// The smallest valid key. As the end of a range, it means that the range has no upper bound.
 pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(b"\0");
 
-/// Opens connections to the members of one cluster. Implement it to supply TLS settings and
-/// credentials.
+/// Opens connections to the members of one cluster. [`Config`] does so over the network.
 #[async_trait]
 pub trait Connector: Sync {
     /// The endpoints that the operator has named.
@@ -58,73 +42,54 @@ pub trait Connector: Sync {
 
     /// Connects to `endpoint`, which is one of [`Connector::endpoints`] or a member's client URL.
     ///
-    /// If authentication is enabled, this also logs in as a user with the role `root`. The login
-    /// request must carry [`STANDBY_METADATA`], or a standby will reject it.
+    /// If authentication is enabled, this also logs in as a user with the role `root`.
     ///
     /// # Errors
     ///
     /// A description of the failure. An implementation makes only one attempt, with a timeout.
-    async fn connect(&self, endpoint: &str) -> Result<Connection, String>;
+    async fn connect(&self, endpoint: &str) -> Result<grpc::Connection, String>;
 
     /// Whether anything accepts connections at an endpoint. This is also true for a server that
     /// hangs or rejects the TLS handshake.
     async fn is_listening(&self, endpoint: &str) -> bool;
 }
 
-/// A connection to one member.
-#[derive(Clone)]
-pub struct Connection {
-    channel: Channel,
-    metadata: HeaderMap,
-}
+#[async_trait]
+impl Connector for Config {
+    fn endpoints(&self) -> &[String] {
+        &self.endpoints
+    }
 
-impl fmt::Debug for Connection {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The metadata is left out, because it contains the auth token.
-        f.debug_struct("Connection").finish_non_exhaustive()
+    async fn connect(&self, endpoint: &str) -> Result<grpc::Connection, String> {
+        // The limit is for kvctl's output. A recorder must accept a revision of any size.
+        let config = Config { max_response_bytes: usize::MAX, ..self.clone() };
+        let connection = grpc::Connection::open(&config, endpoint).await;
+        let mut connection = connection.map_err(|error| error.to_string())?;
+
+        let login = timeout(self.request_timeout, connection.log_in(self)).await;
+        login.map_err(|_| "the login has timed out")?.map_err(|error| error.to_string())?;
+        Ok(connection)
+    }
+
+    async fn is_listening(&self, endpoint: &str) -> bool {
+        match Target::new(endpoint, self) {
+            Ok(target) => target.is_listening().await,
+            // The endpoint cannot be probed, so assume that the member is still running.
+            Err(_) => true,
+        }
     }
 }
 
-type Transport = InterceptedService<Channel, AddMetadata>;
-
-#[derive(Clone)]
-pub(crate) struct AddMetadata(HeaderMap);
-
-impl Interceptor for AddMetadata {
-    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        let mut headers = std::mem::take(request.metadata_mut()).into_headers();
-        headers.extend(self.0.clone());
-        *request.metadata_mut() = MetadataMap::from_headers(headers);
-        Ok(request)
-    }
-}
+/// A connection to one member, with the calls that several modules need.
+#[derive(Clone, Debug)]
+pub(crate) struct Connection(pub grpc::Connection);
 
 impl Connection {
-    /// Wraps a channel. `metadata`, such as a token, is added to every call. The channel must not
-    /// switch to another member.
-    pub fn new(channel: Channel, metadata: HeaderMap) -> Connection {
-        Connection { channel, metadata }
-    }
-
-    fn transport(&self) -> Transport {
-        InterceptedService::new(self.channel.clone(), AddMetadata(self.metadata.clone()))
-    }
-
-    pub(crate) fn maintenance(&self) -> MaintenanceClient<Transport> {
-        MaintenanceClient::new(self.transport())
-    }
-
-    /// A watch client that accepts responses of any size. The alternative, asking etcd to split
-    /// large responses into fragments, would cost etcd a lot of CPU time.
-    pub(crate) fn watch(&self) -> WatchClient<Transport> {
-        WatchClient::new(self.transport()).max_decoding_message_size(usize::MAX)
-    }
-
     /// Makes a linearizable read, and returns its header with the cluster id and the revision.
     /// Afterwards, the member has applied every write that was acknowledged before the call.
     pub(crate) async fn header(&self) -> Result<ResponseHeader, Error> {
         let request = RangeRequest { key: FIRST_KEY, count_only: true, ..RangeRequest::default() };
-        let response = call(KvClient::new(self.transport()).range(request)).await?;
+        let response = call(self.0.kv().range(request)).await?;
         Ok(response.header.unwrap_or_default())
     }
 
@@ -141,7 +106,7 @@ impl Connection {
                 serializable: true,
                 ..RangeRequest::default()
             };
-            match call(KvClient::new(self.transport()).range(request)).await {
+            match call(self.0.kv().range(request)).await {
                 Ok(_) => high = revision,
                 Err(error) if error.is_compacted() => low = revision + 1,
                 Err(error) => return Err(error),
@@ -176,12 +141,11 @@ impl Connection {
     }
 
     pub(crate) async fn range(&self, request: RangeRequest) -> Result<RangeResponse, Error> {
-        call(KvClient::new(self.transport()).max_decoding_message_size(usize::MAX).range(request))
-            .await
+        call(self.0.kv().range(request)).await
     }
 
     pub(crate) async fn users_version(&self) -> Result<UsersVersion, Error> {
-        match call(AuthClient::new(self.transport()).auth_status(AuthStatusRequest {})).await {
+        match call(self.0.auth().auth_status(AuthStatusRequest {})).await {
             Ok(status) => Ok(UsersVersion {
                 is_auth_enabled: status.enabled,
                 auth_revision: status.auth_revision,
@@ -198,7 +162,7 @@ impl Connection {
     /// Lists the users with their roles, and the roles with their permissions. The keys of the map
     /// are descriptions such as `the user ann`.
     pub(crate) async fn users_and_roles(&self) -> Result<BTreeMap<String, String>, Error> {
-        let mut client = AuthClient::new(self.transport());
+        let mut client = self.0.auth();
         let mut all = BTreeMap::new();
         for name in call(client.user_list(AuthUserListRequest {})).await?.users {
             let user = call(client.user_get(AuthUserGetRequest { name: name.clone() })).await?;
@@ -213,7 +177,7 @@ impl Connection {
 
     /// The ids of all leases, in order.
     pub(crate) async fn lease_ids(&self) -> Result<Vec<i64>, Error> {
-        let mut client = LeaseClient::new(self.transport()).max_decoding_message_size(usize::MAX);
+        let mut client = self.0.lease();
         let response = call(client.lease_leases(LeaseLeasesRequest {})).await?;
         let mut ids: Vec<i64> = response.leases.iter().map(|lease| lease.id).collect();
         ids.sort_unstable();
@@ -225,8 +189,7 @@ impl Connection {
     pub(crate) async fn lease_ttls(&self, ids: Vec<i64>) -> Result<Vec<LeaseGrant>, Error> {
         let look_up = async |id| {
             let request = LeaseTimeToLiveRequest { id, keys: false };
-            let found =
-                call(LeaseClient::new(self.transport()).lease_time_to_live(request)).await?;
+            let found = call(self.0.lease().lease_time_to_live(request)).await?;
             let ttl_seconds = found.granted_ttl;
             Ok((ttl_seconds > 0).then_some(LeaseGrant { id, ttl_seconds }))
         };
@@ -236,23 +199,22 @@ impl Connection {
 
     /// The hash of the history up to a revision; 0 means the latest.
     pub(crate) async fn hash_kv(&self, revision: i64) -> Result<HashKvResponse, Error> {
-        call_within(SCAN_TIMEOUT, self.maintenance().hash_kv(HashKvRequest { revision })).await
+        call_within(SCAN_TIMEOUT, self.0.maintenance().hash_kv(HashKvRequest { revision })).await
     }
 
     /// Reads the standby state of a Balsa cluster, with a linearizable read.
     pub(crate) async fn standby_status(&self) -> Result<standby::StatusResponse, Error> {
-        call(StandbyClient::new(self.transport()).inspect(standby::StatusRequest {})).await
+        call(StandbyClient::new(self.0.clone()).inspect(standby::StatusRequest {})).await
     }
 
     pub(crate) async fn execute(&self, command: Command) -> Result<standby::StatusResponse, Error> {
         let command = StandbyCommand { command: Some(command) };
-        call(StandbyClient::new(self.transport()).execute(command)).await
+        call(StandbyClient::new(self.0.clone()).execute(command)).await
     }
 
     /// The ids of the cluster and of the member, and the member's own revision. This needs no quorum.
     pub(crate) async fn member_header(&self) -> Result<ResponseHeader, Error> {
-        let mut connection = self.clone();
-        connection.metadata.remove(REQUIRE_LEADER);
+        let connection = self.0.clone().requiring_leader(false);
         Ok(call(connection.maintenance().status(StatusRequest {}))
             .await?
             .header
@@ -318,19 +280,15 @@ impl<'a> Cluster<'a> {
 
     pub(crate) async fn connect_to(&self, endpoint: &str) -> Result<Connection, Error> {
         let failed = |why| Error::Unavailable(format!("no connection to {endpoint}: {why}"));
-        let mut connection = self.connector.connect(endpoint).await.map_err(failed)?;
-
-        connection.metadata.insert(REQUIRE_LEADER, HeaderValue::from_static("true"));
-        if self.is_standby {
-            connection.metadata.insert(STANDBY_METADATA, HeaderValue::from_static("true"));
-        }
-        Ok(connection)
+        let connection = self.connector.connect(endpoint).await.map_err(failed)?;
+        let connection = connection.requiring_leader(true);
+        Ok(Connection(if self.is_standby { connection.for_standby() } else { connection }))
     }
 
     /// Connects to every member of the cluster. If a member does not respond at its client URLs, it
     /// is looked for at the endpoints that the operator has named.
     pub(crate) async fn connect_to_members(&self) -> Result<Vec<MemberConnection>, Error> {
-        let mut client = ClusterClient::new(self.connect().await?.transport());
+        let mut client = self.connect().await?.0.cluster();
         let list = call(client.member_list(balsa_proto::all_members_request(true))).await?;
         let cluster = list.header.unwrap_or_default().cluster_id;
 

@@ -104,6 +104,6 @@ async fn alarm(
 ) -> Result<Vec<u64>, Error> {
     let request =
         AlarmRequest { action: action.into(), member_id, alarm: AlarmType::Corrupt.into() };
-    let response = call(connection.maintenance().alarm(request)).await?;
+    let response = call(connection.0.maintenance().alarm(request)).await?;
     Ok(response.alarms.iter().map(|alarm| alarm.member_id).collect())
 }

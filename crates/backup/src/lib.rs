@@ -64,7 +64,7 @@ mod time;
 
 pub use archive::{Archive, PruneReport, RestorableRange, SnapshotHash, Storage, VerifyReport};
 pub use balsa_raft_storage::files::PartialFile;
-pub use cluster::{Connection, Connector};
+pub use cluster::Connector;
 pub use cutover::Cutover;
 pub use error::Error;
 pub use fence::{fence, is_fence_id, unfence};
@@ -77,7 +77,7 @@ pub use standby::{Standby, lag};
 pub use time::Timestamp;
 
 // The crates whose types appear in this crate's signatures.
-pub use {async_trait::async_trait, balsa_proto as proto, bytes, tonic};
+pub use {async_trait::async_trait, balsa_client::grpc, balsa_proto as proto, bytes, tonic};
 
 /// Receives the messages of a long-running operation, one line at a time, for an operator.
 pub type Log<'a> = &'a (dyn Fn(&str) + Sync);

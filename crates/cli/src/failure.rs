@@ -2,10 +2,13 @@
 //!
 //! The exit codes are etcdctl's, so that scripts written for it keep working.
 
-use std::error::Error;
 use std::fmt::Display;
 
-use tonic::{Code, ConnectError, Status};
+pub(crate) use balsa_client::grpc::RetryPolicy;
+use balsa_client::grpc::{AttemptError, CallError, RequestKind, is_login_error};
+use tonic::{Code, Status};
+
+use crate::terminal;
 
 /// Returned by a server that did not process the request.
 pub(crate) const NO_LEADER: &str = "etcdserver: no leader";
@@ -17,6 +20,12 @@ pub(crate) const TOO_LARGE: &str = "etcdserver: request is too large";
 const NOT_SERVED: &str = "etcdserver: rpc not supported for learner";
 /// Returned for a write while the alarm CORRUPT is raised.
 const CORRUPT: &str = "etcdserver: corrupt cluster";
+
+/// The hint for a write that got no response. It deliberately does not advise reading the key to
+/// find out the outcome, because the write could still commit after that read.
+const UNKNOWN_OUTCOME: &str = "the write may have been applied, or may still be applied later: \
+     retry only a write that is safe to repeat, such as a `kvctl txn` that compares the key's \
+     revision";
 
 /// The exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,18 +62,6 @@ impl ExitKind {
             ExitKind::Command(code) => code,
         }
     }
-}
-
-/// Which requests may be retried on another server after a failure.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RetryPolicy {
-    /// No request is retried, because another server would give the same response.
-    Never,
-    /// Only reads and other idempotent requests are retried, because the request may have been
-    /// executed.
-    Reads,
-    /// Any request is retried, because it was certainly not executed.
-    All,
 }
 
 /// Why a command failed.
@@ -120,33 +117,102 @@ impl Failure {
         )
     }
 
+    /// If a failed write may have been executed nevertheless, adds a hint that warns the user of
+    /// this. An existing hint is kept instead.
+    pub(crate) fn with_outcome_hint(self, kind: RequestKind) -> Failure {
+        if self.hint.is_none() && self.retry == RetryPolicy::Reads && kind == RequestKind::Write {
+            return self.with_hint(UNKNOWN_OUTCOME);
+        }
+        self
+    }
+
+    /// Tells the user that a long-running command waits because of this failure.
+    pub(crate) fn print_as_outage(&self) {
+        // For a timeout, only the hint gives the cause.
+        let is_timeout = self.message == Failure::deadline().message;
+        let reason = self.hint.as_deref().filter(|_| is_timeout).unwrap_or(self.message());
+        terminal::print_note(format_args!("waiting for a server: {reason}"));
+    }
+
     /// The message, or an empty string.
     pub(crate) fn message(&self) -> &str {
         self.message.as_deref().unwrap_or_default()
     }
 }
 
+impl AttemptError for Failure {
+    fn retry_policy(&self) -> RetryPolicy {
+        self.retry
+    }
+
+    fn is_login_error(&self) -> bool {
+        is_login_error(self.message())
+    }
+
+    fn followed_by(self, endpoint: &str, later: CallError) -> Failure {
+        let hint = format!("the last attempt failed: {endpoint}: {}", self.message());
+        Failure::from(later).with_hint(hint)
+    }
+}
+
 impl From<Status> for Failure {
     fn from(status: Status) -> Failure {
-        if let Some(error) = ConnectionError::from_status(&status) {
-            return Failure::from(error);
-        }
+        CallError::from(status).into()
+    }
+}
 
-        // As in etcdctl, `Unavailable` is retried, because another server may be available.
-        let retry = match status.code() {
-            Code::Unavailable => RetryPolicy::Reads,
-            _ => RetryPolicy::Never,
+impl From<CallError> for Failure {
+    fn from(error: CallError) -> Failure {
+        Failure::from(&error)
+    }
+}
+
+impl From<&CallError> for Failure {
+    fn from(error: &CallError) -> Failure {
+        let failure = match error {
+            CallError::Status(status) => Failure::from_response(status),
+            CallError::Login(cause) => Failure { exit: ExitKind::BadConnection, ..Failure::from(&**cause) },
+            CallError::NotSent(_) | CallError::Broken(_) => {
+                Failure::new(ExitKind::Error, format!("rpc error: code = Unavailable desc = {error}"))
+            }
+            CallError::TimedOut { endpoint, kind } => timed_out(endpoint, *kind),
+            CallError::LoginTimedOut(_) => Failure::deadline().with_hint(format_args!(
+                "{error}. A login needs a leader; the server's /readyz and log show whether there is one"
+            )),
+            CallError::Unreachable(causes) if causes.contains("TLS") => Failure::deadline().with_hint(format_args!(
+                "{error}; see --cacert, --cert and --key (--dest-… for a mirror's destination)"
+            )),
+            CallError::Unreachable(_) => Failure::deadline()
+                .with_hint(format_args!("{error}; check that a server is running, or set --endpoints")),
+            CallError::NoEndpoints => Failure::new(ExitKind::BadConnection, "etcdclient: no available endpoints")
+                .with_hint("list the servers with --endpoints"),
+            CallError::InvalidEndpoint { .. } => Failure::new(ExitKind::BadArguments, error)
+                .with_hint("endpoints look like 127.0.0.1:2379, https://host:2379 or unix:///path"),
+            CallError::InsecureEndpoint => Failure::new(ExitKind::BadConnection, error),
+            CallError::PasswordFile { path, error } => {
+                Failure::new(ExitKind::BadArguments, format!("--password-file {}: {error}", path.display()))
+            }
+            CallError::Tls(_) | CallError::MalformedToken => Failure::new(ExitKind::BadArguments, error),
+            _ => Failure::new(ExitKind::Error, error),
         };
+        Failure { retry: error.retry_policy(), ..failure }
+    }
+}
 
-        let mut failure = Failure::from_response(&status);
-        if status.message() == "etcdserver: user name is empty" {
-            failure = failure.with_hint(
-                "if authentication is enabled, pass --user; a certificate identifies a user only if the \
-                 server has --client-cert-auth",
-            );
+impl From<balsa_client::Error> for Failure {
+    fn from(error: balsa_client::Error) -> Failure {
+        use balsa_client::Error;
+
+        match &error {
+            Error::Unreachable(cause) | Error::ConnectionLost(cause) | Error::Remote(cause) => cause
+                .downcast_ref::<CallError>()
+                .map_or_else(|| Failure::new(ExitKind::Error, &error), Failure::from),
+            Error::TimedOut | Error::NoLeader => Failure::deadline().with_hint(
+                "`kvctl status` shows whether there is a leader; --command-timeout allows more time",
+            ),
+            Error::LockLost | Error::HistoryChanged => Failure::new(ExitKind::Error, error),
+            _ => Failure::from_response(&Status::unknown(error.message())),
         }
-
-        Failure { retry, ..failure }
     }
 }
 
@@ -172,6 +238,10 @@ impl Failure {
                 ),
                 CORRUPT => failure.with_hint(
                     "`kvctl alarm list` shows the member that is corrupt. If no member has that id, the cluster is fenced",
+                ),
+                "etcdserver: user name is empty" => failure.with_hint(
+                    "if authentication is enabled, pass --user; a certificate identifies a user only if the \
+                     server has --client-cert-auth",
                 ),
                 _ => failure,
             };
@@ -202,81 +272,27 @@ impl From<balsa_backup::Error> for Failure {
     }
 }
 
-impl From<ConnectionError> for Failure {
-    fn from(error: ConnectionError) -> Failure {
-        let (retry, what) = match error {
-            ConnectionError::NotExecuted(why) => (
-                RetryPolicy::All,
-                format!("the connection broke before the request was sent: {why}"),
-            ),
-            ConnectionError::Unknown(why) => (
-                RetryPolicy::Reads,
-                format!("the connection broke before the response arrived: {why}"),
-            ),
-        };
-        let failure =
-            Failure::new(ExitKind::Error, format!("rpc error: code = Unavailable desc = {what}"));
-        Failure { retry, ..failure }
-    }
-}
-
-/// Why a request got no response from a server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum ConnectionError {
-    /// The request was not sent, or the server did not process it.
-    NotExecuted(String),
-    /// The connection broke before the response, so the request may have been executed.
-    Unknown(String),
-}
-
-impl ConnectionError {
-    /// Classifies a transport error. Returns `None` if the status came from a server.
-    ///
-    /// Only a status that the transport has created has an error [`source`](Error::source). That
-    /// source shows whether the request was sent.
-    pub(crate) fn from_status(status: &Status) -> Option<ConnectionError> {
-        let first = status.source()?;
-        let mut source = Some(first);
-        while let Some(error) = source {
-            if is_not_executed(error) {
-                return Some(ConnectionError::NotExecuted(root_cause(first)));
-            }
-            source = error.source();
+/// The failure for a request that got no response before the deadline.
+fn timed_out(server: &str, kind: RequestKind) -> Failure {
+    let outcome = match kind {
+        RequestKind::Read | RequestKind::Idempotent => String::new(),
+        RequestKind::Write => format!("; {UNKNOWN_OUTCOME}"),
+        RequestKind::Maintenance => {
+            return Failure::deadline().with_hint(format_args!(
+                "{server} continues the operation, and still accepts reads and writes; set a \
+                 longer --command-timeout to wait for it to finish"
+            ));
         }
-        Some(ConnectionError::Unknown(root_cause(first)))
-    }
-}
+    };
 
-/// Whether this error means that the request certainly had no effect.
-fn is_not_executed(error: &(dyn Error + 'static)) -> bool {
-    if error.is::<ConnectError>() {
-        return true;
-    }
-    if let Some(error) = error.downcast_ref::<hyper::Error>() {
-        // The request was still queued when the connection broke.
-        return error.is_canceled();
-    }
-
-    // The server did not process a stream that it reset with REFUSED_STREAM (RFC 9113, section
-    // 8.7).
-    error.downcast_ref::<h2::Error>().is_some_and(|error| {
-        error.is_remote() && error.is_reset() && error.reason() == Some(h2::Reason::REFUSED_STREAM)
-    })
-}
-
-/// The root cause of an error, which is its most specific description.
-pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
-    let mut last = error;
-    while let Some(source) = last.source() {
-        last = source;
-    }
-    last.to_string()
+    Failure::deadline().with_hint(format_args!(
+        "{server} accepted the request but did not respond in time{outcome}. `kvctl status` \
+         shows whether there is a leader; --command-timeout allows more time"
+    ))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::io;
-
     use super::*;
 
     #[test]
@@ -300,28 +316,5 @@ mod tests {
     fn other_errors_keep_their_code() {
         let failure = Failure::from(Status::new(Code::Unimplemented, "unknown service"));
         assert_eq!(failure.message(), "rpc error: code = Unimplemented desc = unknown service");
-    }
-
-    #[test]
-    fn a_response_is_not_a_connection_error() {
-        assert_eq!(
-            ConnectionError::from_status(&Status::unavailable("etcdserver: no leader")),
-            None
-        );
-    }
-
-    #[test]
-    fn requests_that_were_not_sent_are_recognized() {
-        let refused = || io::Error::from(io::ErrorKind::ConnectionRefused);
-        let status = Status::from_error(Box::new(ConnectError(Box::new(refused()))));
-        assert!(
-            matches!(ConnectionError::from_status(&status), Some(ConnectionError::NotExecuted(_))),
-            "{status:?}"
-        );
-        let status = Status::from_error(Box::new(io::Error::from(io::ErrorKind::BrokenPipe)));
-        assert_eq!(
-            ConnectionError::from_status(&status),
-            Some(ConnectionError::Unknown("broken pipe".to_owned()))
-        );
     }
 }

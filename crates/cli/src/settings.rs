@@ -18,9 +18,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use balsa_client::grpc::{Config, Password};
 use balsa_go_syntax::{ParseError, format_duration, parse_bool, parse_duration, parse_flag_int};
 use balsa_sockets::srv::{self, Domain};
 use balsa_sockets::tls::{CertFiles, Tls, TlsConfig};
+use prost::Message;
 use serde_yaml_ng::{Mapping, Value};
 
 use crate::args::GlobalFlags;
@@ -188,6 +190,34 @@ impl Settings {
         Ok(settings)
     }
 
+    /// The settings of connections.
+    pub(crate) fn connection(&self) -> Config {
+        Config {
+            endpoints: self.endpoints.clone(),
+            request_timeout: self.command_timeout,
+            dial_timeout: self.dial_timeout,
+            keepalive_interval: self.keepalive_time,
+            keepalive_timeout: self.keepalive_timeout,
+            max_response_bytes: self.max_recv_bytes,
+            tls: self.tls.clone(),
+            user: self.user.clone(),
+            token: self.token.clone(),
+            report_outage: |error| Failure::from(error).print_as_outage(),
+        }
+    }
+
+    /// Rejects an oversized request before it is sent.
+    ///
+    /// # Errors
+    /// The request exceeds `--max-request-bytes`.
+    pub(crate) fn check_size(&self, request: &impl Message) -> Result<(), Failure> {
+        let size = request.encoded_len();
+        if size > self.max_request_bytes {
+            return Err(Failure::too_large(size, self.max_request_bytes));
+        }
+        Ok(())
+    }
+
     /// Prints the effective settings (`--debug`).
     fn print(&self) {
         terminal::print_note(format_args!("endpoints={}", self.endpoints.join(",")));
@@ -291,33 +321,6 @@ fn limit_bytes(setting: Option<i64>, default: usize) -> usize {
     }
 }
 
-/// The password of a user.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Password {
-    /// The password itself.
-    Text(String),
-    /// The path of a file, which may change while a command runs.
-    File(String),
-}
-
-impl Password {
-    /// The current password. Line breaks at the end of a file are not part of it.
-    ///
-    /// # Errors
-    /// The file cannot be read.
-    pub(crate) fn read(&self) -> Result<String, Failure> {
-        match self {
-            Password::Text(text) => Ok(text.clone()),
-            Password::File(path) => {
-                let text = std::fs::read_to_string(path).map_err(|error| {
-                    Failure::new(ExitKind::BadArguments, format!("--password-file {path}: {error}"))
-                })?;
-                Ok(text.trim_end_matches(['\r', '\n']).to_owned())
-            }
-        }
-    }
-}
-
 /// The user name and password from `--user`, `--password` and `--password-file`. `None` if there is
 /// no name.
 ///
@@ -339,7 +342,7 @@ pub(crate) fn credentials(
     }
 
     let password = match file.filter(|path| !path.is_empty()) {
-        Some(path) => Password::File(path),
+        Some(path) => Password::File(path.into()),
         None => Password::Text(terminal::ask_password(&format!("Login of {user}. Password: "))?),
     };
     Ok(Some((user, password)))

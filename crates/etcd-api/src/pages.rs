@@ -201,7 +201,7 @@ pub(crate) fn peer_page(backend: &Backend, path: &str) -> Option<Page> {
             }
             Err(error) => Response::builder()
                 .status(StatusCode::INTERNAL_SERVER_ERROR)
-                .body(format!("{}\n", status::message(&error))),
+                .body(format!("{}\n", error.message())),
         },
         _ => return redirect::to_canonical(path, None),
     };
@@ -354,14 +354,14 @@ async fn check_health(
     let consistency =
         if is_serializable { Consistency::Serializable } else { Consistency::Linearizable };
     let read = read_one_key(pages, consistency).await;
-    read.map_err(|error| format!("RANGE ERROR:{}", status::message(&error)))
+    read.map_err(|error| format!("RANGE ERROR:{}", error.message()))
 }
 
 /// Reads a single key as a health check. Unlike a scan, a point lookup needs no reader thread, so
 /// it does not queue behind other reads.
 pub(crate) async fn read_one_key(pages: &PageState, consistency: Consistency) -> Result<(), Error> {
     let request = RangeRequest { keys_only: true, ..RangeRequest::new(KeyRange::single("health")) };
-    pages.backend.client().range(request, consistency).await.map(|_| ())
+    pages.backend.serve_range(request, consistency).await.map(|_| ())
 }
 
 /// One of the checks that make up `/livez` and `/readyz`. Each check can also be requested alone,
@@ -513,11 +513,11 @@ impl HealthCheck {
             }
             HealthCheck::SerializableRead => read_one_key(pages, Consistency::Serializable)
                 .await
-                .map_err(|error| status::message(&error)),
+                .map_err(|error| error.message()),
             HealthCheck::LinearizableRead => {
                 condition::check_clients_may_stay(&pages.diagnosis())?;
                 let read = read_one_key(pages, Consistency::Linearizable).await;
-                read.map_err(|error| status::message(&error))
+                read.map_err(|error| error.message())
             }
             HealthCheck::NonLearner
                 if pages.backend.cluster().replica().leadership().borrow().role

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 /// The status for a store error.
 pub(crate) fn from_error(error: Error) -> Status {
-    Status::new(code(&error), message(&error))
+    Status::new(code(&error), error.message())
 }
 
 /// The status for an error in the `Lock` and `Election` services.
@@ -23,7 +23,7 @@ pub(crate) fn from_error(error: Error) -> Status {
 /// The code is nearly always `Unknown`, as in etcd. etcd runs these requests through an internal
 /// client, which loses the original code.
 pub(crate) fn from_lock_error(error: Error) -> Status {
-    if error == Error::Stopped { from_error(error) } else { Status::unknown(message(&error)) }
+    if error == Error::Stopped { from_error(error) } else { Status::unknown(error.message()) }
 }
 
 /// The status for an invalid request.
@@ -86,7 +86,7 @@ fn sent_too_slowly() -> Status {
 pub(crate) fn too_many_fields() -> Status {
     Status::invalid_argument(format!(
         "{}: it has too many operations for this member's memory limit",
-        message(&Error::TooLarge)
+        Error::TooLarge.message()
     ))
 }
 
@@ -103,36 +103,6 @@ pub(crate) fn too_large_without_user() -> Status {
 /// The status for an etcd method that is not implemented yet.
 pub(crate) fn not_served(method: &str) -> Status {
     Status::unimplemented(format!("{method} is not served by this version of balsa"))
-}
-
-/// The message that a client receives for a store error.
-///
-/// etcd adds the prefix `etcdserver:` to the errors of its server, but not to errors from its
-/// libraries. Balsa does the same. Most of the errors that exist only in Balsa have no prefix.
-pub(crate) fn message(error: &Error) -> String {
-    // Report full memory with etcd's message for an exceeded quota, which clients recognize.
-    if *error == Error::MemoryFull {
-        return message(&KvError::NoSpace.into());
-    }
-
-    let has_no_prefix = matches!(
-        error,
-        Error::Request(
-            KvError::EmptyWatchRange
-                | KvError::DuplicateWatchId
-                | KvError::BadCommand
-                | KvError::Auth(AuthError::NoPassword | AuthError::PasswordTooLong)
-        ) | Error::ResponseTooLarge { .. }
-            | Error::ReadTooLarge { .. }
-            | Error::EventsTooLarge
-            | Error::LockLost
-            | Error::NotElected
-            | Error::NoSpaceToReclaim
-            | Error::NeedsUpgrade { .. }
-            | Error::Storage(_)
-            | Error::Internal(_)
-    );
-    if has_no_prefix { error.to_string() } else { format!("etcdserver: {error}") }
 }
 
 /// The status code for a store error.
@@ -354,7 +324,7 @@ mod tests {
             (Error::LockLost, "mutex: session is expired"),
             (Error::NotElected, "election: not leader"),
         ] {
-            assert_eq!(message(&error), expected);
+            assert_eq!(error.message(), expected);
         }
     }
 

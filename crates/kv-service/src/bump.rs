@@ -27,7 +27,7 @@ use balsa_raft_runtime::directory::DataDir;
 use balsa_raft_runtime::{ForceError, OpenedNode, ReplicaHandle, StartError};
 use serde::{Deserialize, Serialize};
 
-use crate::error::Error;
+use crate::error::{Error, from_raft};
 
 /// The name of the file that records the progress of a revision bump. It is deleted when the bump
 /// is finished.
@@ -86,7 +86,7 @@ impl PendingBump {
 
         let command = codec::encode_as(&Caller::Node, &Operation::BumpRevision { to });
         let reply = node.write(codec::FORMAT, command, None).await;
-        let outcome = reply.map_err(|error| failed(error.into()))?.outcome;
+        let outcome = reply.map_err(|error| failed(from_raft(error)))?.outcome;
         outcome.map_err(|error| failed(error.into()))?;
 
         if from < to {

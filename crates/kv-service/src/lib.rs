@@ -67,13 +67,15 @@ mod space;
 mod start;
 
 pub use background::corruption::{CorruptionChecks, InconsistencyError};
+pub use balsa_client::kv::Watch;
+pub use balsa_client::lease::{ElectionObserver, LeaseGuard, LeaseTime, LockGuard};
+pub use balsa_client::{Error, SharedError};
 pub use balsa_raft_runtime::{Cause, Condition, Diagnosis};
 pub use client::{
-    Auth, AuthConfig, Backup, Client, ClientLimits, Cluster, Consistency, ElectionObserver,
-    FormatVersions, Header, LeaseCounts, LeaseGuard, LeaseTime, LockGuard, Maintenance,
-    NodeActivity, NodeStatus, RootPassword, UnusableRoot, Watch,
+    Auth, AuthConfig, Backup, Client, ClientLimits, Cluster, Consistency, FormatVersions, Header,
+    LeaseCounts, Maintenance, NodeActivity, NodeStatus, RootPassword, UnusableRoot,
 };
-pub use error::{Error, SharedError};
+
 pub use memory::MemoryLimit;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
@@ -95,8 +97,10 @@ pub use {
 /// for that caller's memory, and serve many watchers or leases on one stream.
 pub mod server {
     pub use crate::client::{
-        Auditor, Backend, BrowsePage, Identity, ListReader, LockKey, MeteredResponse,
-        NodeWatchStream, PeerHandler, RenewalBatch, StreamItem, keys_below, network,
+        Auditor, Backend, BrowsePage, Identity, ListReader, MeteredResponse, NodeWatchStream,
+        PeerHandler, RenewalBatch, StreamItem, network,
     };
+    pub use balsa_client::store::queue::{LockKey, keys_below};
+    pub use balsa_client::store::{Store, queue};
     pub use balsa_memory_budget::{Accounts, Pools, Resources, SMALL_BYTES};
 }

@@ -26,7 +26,7 @@ use balsa_raft_core::NodeId;
 use tokio::time::Instant;
 
 use crate::client::Inner;
-use crate::error::Error;
+use crate::error::{Error, from_raft};
 use crate::memory::MemoryLimit;
 use crate::space::SpaceLimit;
 
@@ -136,7 +136,7 @@ impl Inner {
         }
         // Until the node is ready, its state may be much smaller than the cluster's.
         if self.replica.check_ready().is_err() {
-            Box::pin(self.replica.read_index()).await?;
+            Box::pin(self.replica.read_index()).await.map_err(from_raft)?;
         }
 
         loop {
@@ -166,7 +166,7 @@ impl Inner {
         let has_alarm = || self.reader.alarms().is_raised(AlarmKind::NO_SPACE);
         // Catch up first, because a lagging member may have missed a compaction that freed space.
         if !has_alarm() {
-            self.replica.read_index().await?;
+            self.replica.read_index().await.map_err(from_raft)?;
         }
         if has_alarm() {
             return Err(KvError::NoSpace.into());

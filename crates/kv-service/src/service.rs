@@ -64,13 +64,15 @@ impl KvService {
         self.node.wait().await
     }
 
-    /// Ends all watches, then stops as [`Replica::stop`] does, and waits for the threads.
+    /// Ends all watches and guards, and completes the releases of the guards that were dropped.
+    /// Then stops as [`Replica::stop`] does, and waits for the threads.
     ///
     /// # Errors
     ///
     /// Those of [`Self::wait`].
     pub async fn stop(self) -> Result<(), NodeError> {
         self.backend.inner.stopping.cancel();
+        self.backend.finish_releases().await;
         let outcome = self.node.stop().await;
         self.close().await;
         outcome
@@ -83,6 +85,7 @@ impl KvService {
     /// Those of [`Self::wait`].
     pub async fn stop_without_transfer(self) -> Result<(), NodeError> {
         self.backend.inner.stopping.cancel();
+        self.backend.finish_releases().await;
         let outcome = self.node.stop_without_transfer().await;
         self.close().await;
         outcome

@@ -35,8 +35,9 @@
 //! # }
 //! ```
 //!
-//! Other processes reach the store through etcd's API, which `Node::serve` provides. In Rust, they
-//! use the crate [`etcd-client`](https://docs.rs/etcd-client).
+//! The client dereferences to a [`client::Client`], which has the calls for keys, watches, leases
+//! and locks. Other processes get that same type from the crate `balsa-client`, and reach the store
+//! through etcd's API, which `Node::serve` provides.
 //!
 //! To replicate your own state instead, use the crate `balsa-raft`.
 //!
@@ -66,11 +67,13 @@ mod restore;
 #[cfg(feature = "server")]
 mod supersession;
 
+pub use balsa_client::metrics;
 pub use balsa_kv_service::{Client, Consistency, Error, SharedError};
 pub use builder::{NodeBuilder, NodeStartError};
 pub use bytes::Bytes;
 pub use node::Node;
 
+pub use balsa_client as client;
 #[cfg(feature = "server")]
 pub use balsa_etcd_api as api;
 pub use balsa_kv_service as service;
@@ -97,6 +100,7 @@ pub mod backup {
 
 /// Members, their status and their alarms: [`Client::cluster`] and [`Client::maintenance`].
 pub mod cluster {
+    pub use balsa_client::cluster::Status;
     pub use balsa_kv_service::{
         Cause, Cluster, Condition, Diagnosis, FormatVersions, Header, InconsistencyError,
         LeaseCounts, Maintenance, NodeActivity, NodeStatus, SpaceLimit,
@@ -127,14 +131,7 @@ pub mod config {
 
 /// Reading, writing and watching keys: the requests and their responses.
 pub mod kv {
-    pub use balsa_kv_service::Watch;
-    pub use balsa_kv_statemachine::watch::{Event, EventKind, WatchRequest};
-    pub use balsa_kv_statemachine::{
-        CompactResponse, Compare, CompareOperand, CompareResult, DeleteRangeRequest,
-        DeleteRangeResponse, KeyRange, KeyValue, KvError, PutRequest, PutResponse, RangeRequest,
-        RangeResponse, RequestOp, ResponseOp, Revision, SortOrder, SortTarget, TxnRequest,
-        TxnResponse,
-    };
+    pub use balsa_client::kv::*;
 }
 
 /// A cluster that replays the history of another cluster.
@@ -147,7 +144,6 @@ pub mod standby {
 
 /// Leases, and the locks and elections that are built on them.
 pub mod lease {
+    pub use balsa_client::lease::*;
     pub use balsa_kv_service::server::LockKey;
-    pub use balsa_kv_service::{ElectionObserver, LeaseGuard, LeaseTime, LockGuard};
-    pub use balsa_kv_statemachine::{GrantLeaseRequest, GrantLeaseResponse, LeaseId};
 }

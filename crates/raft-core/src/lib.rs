@@ -278,7 +278,8 @@ pub use log::{
     BrokenLog, LogSizes, LogSummary, PersistentState, RestoreError, SnapshotMeta, Write, WriteOp,
 };
 pub use membership::{
-    Change, InvalidChange, LeaveMode, Member, Membership, MembershipDecodeError, Step, quorum,
+    Change, ChangeRejection, InvalidChange, LeaveMode, Member, MemberStatus, Membership,
+    MembershipDecodeError, Step, quorum,
 };
 pub use message::{Body, Message, Round, StateStatus};
 #[cfg(feature = "planted-bugs")]

@@ -11,23 +11,7 @@ use bytes::Bytes;
 
 use crate::lineage::{Application, Lineage};
 
-/// A member of the cluster, as shown to clients and joining nodes.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemberStatus {
-    /// The member's id.
-    pub id: NodeId,
-    /// The member's name; empty until its first start.
-    pub name: String,
-    /// The member's URLs for peers.
-    pub peer_urls: Vec<String>,
-    /// The member's URLs for clients; empty until its first start.
-    pub client_urls: Vec<String>,
-    /// Whether the member has no vote. This is also set for a read replica, since etcd's API can
-    /// describe a read replica only as a learner.
-    pub is_learner: bool,
-    /// Whether the member is a read replica.
-    pub is_read_replica: bool,
-}
+pub use balsa_raft_core::{ChangeRejection, MemberStatus};
 
 /// How a node describes itself to any caller.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -152,44 +136,6 @@ pub struct CommittedChange {
     pub member: NodeId,
     /// All members after the change.
     pub members: Vec<MemberStatus>,
-}
-
-/// Why a membership change was rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ChangeRejection {
-    /// A peer URL is invalid, or there is none.
-    #[error("the peer URLs are invalid")]
-    BadUrls,
-    /// Another member has one of the URLs.
-    #[error("another member has one of the peer URLs")]
-    PeerUrlExists,
-    /// The id chosen for the new member belongs to a current or removed member. The id is derived
-    /// from the URLs and the time, so a retry a second later gets a different id.
-    #[error("the member id is taken")]
-    MemberExists,
-    /// There is no such member.
-    #[error("no such member")]
-    MemberNotFound,
-    /// The member is a voter or a read replica.
-    #[error("only a learner can be promoted")]
-    NotLearner,
-    /// The learner has less than 90% of the log.
-    #[error("the learner has not caught up with the leader")]
-    LearnerNotReady,
-    /// There are already as many learners as allowed.
-    #[error("the cluster has too many learners")]
-    TooManyLearners,
-    /// The change would leave too few running members for a quorum. Members that were added but
-    /// have never started do not count.
-    #[error("the change would leave too few started members for a quorum")]
-    NotEnoughStarted,
-    /// No voter would be left.
-    #[error("the last voter cannot be removed")]
-    LastVoter,
-    /// The leader can reach too few members for a safe change.
-    #[error("too few members are connected for a safe change")]
-    Unhealthy,
 }
 
 /// Why a leader did not make a change.

@@ -158,7 +158,9 @@ mod planted;
 
 pub use balsa_raft_core::{Index, NodeId, Status, Term};
 pub use balsa_raft_net::{MemberChange, MemberStatus};
-pub use balsa_raft_runtime::{DataDir, FormatVersions, NodeError, NotReady, StartError, config};
+pub use balsa_raft_runtime::{
+    DataDir, FormatVersions, NodeError, NotReady, StartError, config, metrics,
+};
 pub use machine::{
     Batch, BoxError, Checkpointed, Codec, Damaged, FileStateMachine, MessagePack, Migration,
     Postcard, Replicated, Resolution, Row, RowChanges, SnapshotWriter, StateMachine, Transient,

@@ -346,7 +346,7 @@ async fn open_watch(
         ..WatchCreateRequest::default()
     };
     let request = WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) };
-    call(connection.watch().watch(stream::iter([request]).chain(stream::pending()))).await
+    call(connection.0.watch().watch(stream::iter([request]).chain(stream::pending()))).await
 }
 
 /// Turns watch events and poll results into segments.

@@ -158,7 +158,7 @@ impl Recorder<'_> {
         // segments.
         check_history(&connection, head).await?;
 
-        let mut maintenance = connection.maintenance();
+        let mut maintenance = connection.0.maintenance();
         let mut chunks =
             call_within(SCAN_TIMEOUT, maintenance.snapshot(SnapshotRequest {})).await?;
         let mut hash = SnapshotHash::default();

@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use balsa_backup::{Connection, Connector, async_trait};
+use balsa_backup::grpc::{Config, Connection, Target};
+use balsa_backup::{Connector, async_trait};
 use balsa_kv_statemachine::backup::{Exporter, import, import_standby};
 use balsa_kv_statemachine::codec::standby::{read_command, state_message};
 use balsa_kv_statemachine::codec::{self, requests};
@@ -25,8 +26,8 @@ use balsa_raft_core::{Entry, EntryKind, Membership, NodeId, SnapshotMeta, Term};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{RawStateMachine, StateStore};
 use bytes::Bytes;
+use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{StreamExt, future};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::{Frame, Incoming};
 use hyper::server::conn::http2;
@@ -36,7 +37,6 @@ use prost::Message;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Status;
-use tonic::transport::Endpoint;
 
 /// Passes before and after each call, so a process may be killed at either point.
 const CALL_DELAY: Duration = Duration::from_millis(2);
@@ -191,12 +191,11 @@ impl Connector for Server {
         &self.endpoints
     }
 
-    /// Like a real channel, this one connects again by itself.
     async fn connect(&self, _: &str) -> Result<Connection, String> {
-        let server = self.clone();
-        let dial = tower::service_fn(move |_| future::ready(server.accept()));
-        let channel = Endpoint::from_static("http://member").connect_with_connector(dial).await;
-        Ok(Connection::new(channel.map_err(|error| error.to_string())?.into(), HeaderMap::new()))
+        let config = Config { max_response_bytes: usize::MAX, ..Config::default() };
+        let target = Target::new("member:2379", &config).expect("parse the endpoint");
+        let stream = self.accept().map_err(|error| error.to_string())?;
+        Connection::handshake(stream.into_inner(), &target).await
     }
 
     async fn is_listening(&self, _: &str) -> bool {

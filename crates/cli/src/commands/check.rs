@@ -283,7 +283,7 @@ impl Writers {
         let deadline = Instant::now() + settings.command_timeout;
         let mut connecting = JoinSet::new();
         for _ in 0..clients {
-            let mut client = Servers::new(settings, &settings.endpoints)?;
+            let client = Servers::new(settings, &settings.endpoints)?;
             connecting.spawn_local(async move { client.connect(deadline).await.map(|_| client) });
         }
 

@@ -9,18 +9,17 @@ use balsa_proto::mvccpb::event::EventType;
 use bytes::Bytes;
 
 use super::process::ShutdownSignals;
-use super::queue::{Contender, interrupted, lost};
+use super::queue::{Contender, interrupted};
 use super::{bad_arguments, bytes, print_response};
 use crate::args::{ElectArgs, GlobalFlags};
-use crate::connection::watch::Watcher;
-use crate::connection::{RequestKind, Servers};
+use crate::connection::{self, RequestKind, Servers};
 use crate::failure::{ExitKind, Failure};
 use crate::print::Response;
 use crate::request::get_prefix;
 use crate::settings::Settings;
 
 /// The lease TTL: another process can lead this many seconds after this one dies.
-const TTL: i64 = 60;
+const TTL: u64 = 60;
 
 /// Leads until a signal arrives, or prints each leader.
 ///
@@ -47,7 +46,7 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &ElectArgs) -> Result<(), F
     let mut signals = ShutdownSignals::receive()?;
     let name = bytes(name);
     match proposal {
-        Some(proposal) => campaign(&settings, &name, &bytes(proposal), &mut signals).await,
+        Some(proposal) => campaign(&settings, name, bytes(proposal), &mut signals).await,
         None => tokio::select! {
             outcome = observe(&settings, &name) => outcome,
             _ = signals.next() => Ok(()),
@@ -58,14 +57,13 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &ElectArgs) -> Result<(), F
 /// Waits for leadership, and holds it until a signal arrives.
 async fn campaign(
     settings: &Settings,
-    name: &[u8],
-    proposal: &[u8],
+    name: Bytes,
+    proposal: Bytes,
     signals: &mut ShutdownSignals,
 ) -> Result<(), Failure> {
-    let (mut contender, mut session) = Contender::enter(settings, name, proposal, TTL).await?;
+    let mut contender = Contender::enter(settings, name, proposal, TTL).await?;
     let elected = tokio::select! {
         elected = contender.until_first() => elected,
-        () = session.until_lost() => Err(lost()),
         _ = signals.next() => Err(interrupted()),
     };
 
@@ -75,7 +73,7 @@ async fn campaign(
             print_response(&Response::Get(own), settings.output)?;
             tokio::select! {
                 _ = signals.next() => Ok(()),
-                () = session.until_lost() => {
+                () = contender.until_lost() => {
                     Err(Failure::new(ExitKind::Error, "elect: session expired"))
                 }
             }
@@ -111,7 +109,7 @@ async fn observe(settings: &Settings, name: &[u8]) -> Result<(), Failure> {
                 start_revision: revision + 1,
                 ..Default::default()
             };
-            let mut watcher = Watcher::new(settings, request)?;
+            let mut watcher = connection::watch(settings, request)?;
             check(&watcher.next().await?)?;
             continue;
         };
@@ -125,7 +123,7 @@ async fn observe(settings: &Settings, name: &[u8]) -> Result<(), Failure> {
 /// Prints the values that a leader publishes, until it steps down.
 async fn follow(settings: &Settings, key: Bytes, start_revision: i64) -> Result<(), Failure> {
     let request = WatchCreateRequest { key, start_revision, ..Default::default() };
-    let mut watcher = Watcher::new(settings, request)?;
+    let mut watcher = connection::watch(settings, request)?;
     loop {
         let response = watcher.next().await?;
         if response.compact_revision > 0 {

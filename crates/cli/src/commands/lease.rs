@@ -2,15 +2,16 @@
 
 use std::ffi::OsString;
 
+use balsa_client::lease::RENEWALS_PER_TTL;
 use balsa_go_syntax::parse_int;
 use balsa_proto::etcdserverpb::{
     LeaseGrantRequest, LeaseLeasesRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest,
 };
+use tokio::time::{Duration, Instant, sleep_until, timeout_at};
 
 use super::{bad_arguments, print_help, print_response};
 use crate::args::{GlobalFlags, LeaseArgs, LeaseCommand};
-use crate::connection::lease::KeepAlive;
-use crate::connection::{Connection, RequestKind, run_request};
+use crate::connection::{Connection, RequestKind, Servers, run_request};
 use crate::failure::{ExitKind, Failure};
 use crate::print::{Format, LeaseTime, Response};
 use crate::settings::Settings;
@@ -81,13 +82,25 @@ async fn list(globals: &GlobalFlags) -> Result<(), Failure> {
 async fn keep_alive(globals: &GlobalFlags, words: &[OsString], once: bool) -> Result<(), Failure> {
     let id = lease_id(&only(words, "lease keep-alive command needs lease ID as argument")?)?;
     let settings = resolve(globals)?;
-    let mut renewal = KeepAlive::new(&settings, id)?;
+    let mut servers = Servers::with_leader(&settings)?;
 
-    while let Some(renewed) = renewal.renew().await? {
+    // The TTL counts from the request, which is earlier than the start of the server's countdown.
+    let renew =
+        async |connection: Connection| Ok((Instant::now(), connection.renew_lease(id).await?));
+    let mut renewal = Some(servers.request(RequestKind::Idempotent, renew).await?);
+
+    while let Some((sent, renewed)) = renewal.filter(|(_, renewed)| renewed.ttl > 0) {
+        let ttl = Duration::from_secs(renewed.ttl.unsigned_abs());
         print_response(&Response::LeaseRenewed(renewed), settings.output)?;
         if once {
             return Ok(());
         }
+
+        let interval = ttl / RENEWALS_PER_TTL;
+        sleep_until(sent + interval).await;
+        servers.limit_requests_to(interval);
+        let renewing = servers.request_with_failover(RequestKind::Idempotent, renew);
+        renewal = timeout_at(sent + ttl, renewing).await.ok().transpose()?;
     }
 
     if once {

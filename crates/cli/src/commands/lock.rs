@@ -3,13 +3,14 @@
 use std::ffi::OsString;
 
 use balsa_proto::etcdserverpb::RangeResponse;
+use bytes::Bytes;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Child;
 use tokio::signal::unix::SignalKind;
 use tokio::time::{Duration, sleep};
 
 use super::process::{self, ShutdownSignals};
-use super::queue::{Contender, ContenderLease, interrupted, lost};
+use super::queue::{Contender, interrupted};
 use super::{bad_arguments, bytes, print_response};
 use crate::args::{GlobalFlags, LockArgs};
 use crate::failure::{ExitKind, Failure};
@@ -17,7 +18,7 @@ use crate::print::Response;
 use crate::settings::Settings;
 
 /// The TTL in seconds if `--ttl` is not positive.
-const DEFAULT_TTL: i64 = 60;
+const DEFAULT_TTL: u64 = 60;
 
 /// How long a command has to exit after the lock is lost, before it is killed.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -37,11 +38,10 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &LockArgs) -> Result<(), Fa
     settings.output.reject_table()?;
 
     let mut signals = ShutdownSignals::receive()?;
-    let ttl = if args.ttl > 0 { args.ttl } else { DEFAULT_TTL };
-    let (mut contender, mut session) = Contender::enter(&settings, &bytes(name), b"", ttl).await?;
+    let ttl = if args.ttl > 0 { args.ttl.unsigned_abs() } else { DEFAULT_TTL };
+    let mut contender = Contender::enter(&settings, bytes(name), Bytes::new(), ttl).await?;
     let acquired = tokio::select! {
         acquired = contender.until_first() => acquired,
-        () = session.until_lost() => Err(lost()),
         _ = signals.next() => Err(interrupted()),
     };
 
@@ -51,10 +51,10 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &LockArgs) -> Result<(), Fa
             print_response(&Response::Get(own), settings.output)?;
             tokio::select! {
                 _ = signals.next() => Ok(()),
-                () = session.until_lost() => Err(expired()),
+                () = contender.until_lost() => Err(expired()),
             }
         }
-        Ok(own) => run_command(command, &own, &mut session, &mut signals).await,
+        Ok(own) => run_command(command, &own, &contender, &mut signals).await,
     };
 
     // The command's failure takes precedence over a failed release.
@@ -70,7 +70,7 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &LockArgs) -> Result<(), Fa
 async fn run_command(
     command: &[OsString],
     own: &RangeResponse,
-    session: &mut ContenderLease,
+    contender: &Contender,
     signals: &mut ShutdownSignals,
 ) -> Result<(), Failure> {
     let revision = own.header.as_ref().map_or(0, |header| header.revision);
@@ -86,7 +86,7 @@ async fn run_command(
                 let status = ended.map_err(|error| Failure::new(ExitKind::Error, error))?;
                 return process::check(status);
             }
-            () = session.until_lost() => {
+            () = contender.until_lost() => {
                 end(&mut child).await;
                 return Err(expired());
             }

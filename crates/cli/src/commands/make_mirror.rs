@@ -23,10 +23,10 @@ use balsa_proto::mvccpb::event::EventType;
 use bytes::Bytes;
 use tokio::time::{MissedTickBehavior, interval};
 
+use super::watch::{COMPACTED, cancel_reason};
 use super::{bad_arguments, bytes};
 use crate::args::{GlobalFlags, MakeMirrorArgs};
-use crate::connection::watch::{COMPACTED, Watcher, cancel_reason};
-use crate::connection::{RequestKind, Servers};
+use crate::connection::{self, RequestKind, Servers};
 use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::request::{compare, get_prefix, prefix_end, range_start, txn_op};
 use crate::settings::{Settings, TlsFlags, credentials, split_endpoints};
@@ -213,7 +213,7 @@ impl Mirror<'_> {
             ..Default::default()
         };
 
-        let mut watcher = Watcher::new(&self.source, request)?;
+        let mut watcher = connection::watch(&self.source, request)?;
         loop {
             let response = watcher.next().await?;
             if response.compact_revision > 0 {

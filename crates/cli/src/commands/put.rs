@@ -32,7 +32,7 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &PutArgs) -> Result<(), Fai
             // Only the key and the value can push the message over the limit.
             let key = request.key.clone();
             let value = request.value.clone();
-            connection.check_size(&PutRequest { key, value, ..Default::default() })?;
+            settings.check_size(&PutRequest { key, value, ..Default::default() })?;
             Ok(connection.kv().put(request.clone()).await?.into_inner())
         })
         .await?;

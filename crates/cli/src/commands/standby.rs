@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use balsa_backup::{Archive, Cutover, Standby, Timestamp, fence, lag, unfence};
+use balsa_client::grpc::Config;
 use balsa_go_syntax::format_duration;
 use balsa_proto::balsa::standby::v1::StatusResponse;
 use serde_json::json;
@@ -11,7 +12,7 @@ use serde_json::json;
 use super::backup::log;
 use super::process::{self, ShutdownSignals};
 use crate::args::{ComparisonArgs, CutoverArgs, GlobalFlags, SourceArgs, StandbyCommand};
-use crate::connection::ClusterConnector;
+use crate::connection;
 use crate::failure::Failure;
 use crate::print::Format;
 use crate::settings::{Settings, TlsFlags, split_endpoints};
@@ -22,7 +23,7 @@ use crate::terminal;
 /// # Errors
 /// An endpoint does not respond.
 pub(crate) async fn run_fence(globals: &GlobalFlags) -> Result<(), Failure> {
-    let revision = fence(&ClusterConnector::new(Settings::resolve(globals)?)?).await?;
+    let revision = fence(&connection::connector(&Settings::resolve(globals)?)?).await?;
     print_line(&format!("Fenced at revision {revision}"))
 }
 
@@ -31,7 +32,7 @@ pub(crate) async fn run_fence(globals: &GlobalFlags) -> Result<(), Failure> {
 /// # Errors
 /// No endpoint responds.
 pub(crate) async fn run_unfence(globals: &GlobalFlags) -> Result<(), Failure> {
-    let cleared = unfence(&ClusterConnector::new(Settings::resolve(globals)?)?).await?;
+    let cleared = unfence(&connection::connector(&Settings::resolve(globals)?)?).await?;
     print_line(if cleared > 0 { "Unfenced" } else { "The cluster was not fenced" })
 }
 
@@ -41,7 +42,7 @@ pub(crate) async fn run_unfence(globals: &GlobalFlags) -> Result<(), Failure> {
 /// A cluster does not respond, or is not in the state that the command needs.
 pub(crate) async fn run(globals: &GlobalFlags, command: StandbyCommand) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
-    let connector = ClusterConnector::new(settings.clone())?;
+    let connector = connection::connector(&settings)?;
     let standby = Standby::new(&connector, &log);
 
     match command {
@@ -127,14 +128,14 @@ async fn cut_over(
     print_line(&format!("Promoted at revision {revision}"))
 }
 
-fn source(settings: &Settings, args: &SourceArgs) -> Result<ClusterConnector, Failure> {
+fn source(settings: &Settings, args: &SourceArgs) -> Result<Config, Failure> {
     let tls = TlsFlags {
         cacert: args.source_cacert.clone().unwrap_or_default(),
         cert: args.source_cert.clone().unwrap_or_default(),
         key: args.source_key.clone().unwrap_or_default(),
         ..TlsFlags::default()
     };
-    ClusterConnector::new(Settings {
+    connection::connector(&Settings {
         endpoints: split_endpoints(&args.source_endpoints),
         tls: tls.load()?.or_else(|| settings.tls.clone()),
         ..settings.clone()

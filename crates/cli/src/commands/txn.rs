@@ -68,7 +68,7 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &TxnArgs) -> Result<(), Fai
     let txn = read?;
     let response =
         run_request(&settings, &settings.endpoints, RequestKind::Write, async |connection| {
-            connection.check_size(&txn)?;
+            settings.check_size(&txn)?;
             Ok(connection.kv().txn(txn.clone()).await?.into_inner())
         })
         .await?;

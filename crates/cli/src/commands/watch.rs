@@ -7,8 +7,9 @@ use std::ffi::{OsStr, OsString};
 use std::io::BufRead;
 use std::thread;
 
+use balsa_client::grpc::Watcher;
 use balsa_go_syntax::quote;
-use balsa_proto::etcdserverpb::WatchCreateRequest;
+use balsa_proto::etcdserverpb::{WatchCreateRequest, WatchResponse};
 use balsa_proto::mvccpb::Event;
 use bytes::Bytes;
 use clap::Parser;
@@ -18,7 +19,7 @@ use tokio::task::{JoinSet, LocalSet};
 use super::txn::split_words;
 use super::{bad_arguments, bytes, print_response, process};
 use crate::args::{GlobalFlags, WatchArgs};
-use crate::connection::watch::{Watcher, cancel_reason};
+use crate::connection;
 use crate::failure::{ExitKind, Failure};
 use crate::print::{Response, event_type};
 use crate::request::{prefix_end, range_start};
@@ -141,7 +142,7 @@ impl Request {
             progress_notify: self.progress_notify,
             ..Default::default()
         };
-        Watcher::new(settings, request)
+        connection::watch(settings, request)
     }
 }
 
@@ -158,7 +159,7 @@ async fn print(
 ) -> Result<(), Failure> {
     loop {
         let response = tokio::select! {
-            response = watcher.next() => match response {
+            response = watcher.next() => match response.map_err(Failure::from) {
                 Err(failure) if failure.exit == ExitKind::Error => {
                     print_cancellation(failure.message());
                     return Ok(());
@@ -166,7 +167,7 @@ async fn print(
                 response => response?,
             },
             Some(()) = requests.recv() => {
-                watcher.request_progress().await;
+                watcher.request_progress();
                 continue;
             }
         };
@@ -322,6 +323,18 @@ fn read_lines() -> mpsc::Receiver<Result<String, String>> {
     });
     lines
 }
+
+/// Why the server canceled a watch.
+pub(super) fn cancel_reason(response: &WatchResponse) -> &str {
+    match response {
+        WatchResponse { compact_revision: 1.., .. } => COMPACTED,
+        WatchResponse { cancel_reason, .. } if !cancel_reason.is_empty() => cancel_reason,
+        _ => "etcdserver: mvcc: required revision is a future revision",
+    }
+}
+
+/// etcd's error for a revision that was compacted.
+pub(super) const COMPACTED: &str = "etcdserver: mvcc: required revision has been compacted";
 
 #[cfg(test)]
 mod tests {

@@ -23,7 +23,6 @@ use balsa_panics::lock;
 use serde_json::{Value, json};
 
 use crate::metrics::Metrics;
-use crate::status;
 
 /// How often buffered lines are written.
 const WRITE_INTERVAL: Duration = Duration::from_millis(50);
@@ -129,7 +128,7 @@ impl Auditor for CallAuditor {
         for (name, json) in [
             ("keys", keys.map(|keys| format!("[{keys}]"))),
             ("detail", (!detail.is_empty()).then(|| json!(detail).to_string())),
-            ("error", rejection.map(|error| json!(status::message(error)).to_string())),
+            ("error", rejection.map(|error| json!(error.message()).to_string())),
         ] {
             fields.extend(json.map(|json| format!(r#","{name}":{json}"#)));
         }

@@ -35,7 +35,7 @@ impl AuthHandler {
 
     async fn change<T>(&self, request: &Request<T>, change: AuthChange) -> Result<Header, Status> {
         let context = self.context.admit(request, LearnerPolicy::Reject)?;
-        context.backend.auth().change(change).await.map_err(|error| context.write_error(error))?;
+        context.backend.change_auth(change).await.map_err(|error| context.write_error(error))?;
         Ok(self.header())
     }
 
@@ -220,8 +220,7 @@ impl Auth for AuthHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let roles = context
             .backend
-            .auth()
-            .roles_of(&request.get_ref().name)
+            .serve_roles_of(&request.get_ref().name)
             .await
             .map_err(status::from_error)?;
         Ok(Response::new(wire::AuthUserGetResponse { header: self.header(), roles }))
@@ -234,8 +233,7 @@ impl Auth for AuthHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let perm = context
             .backend
-            .auth()
-            .permissions_of(&request.get_ref().role)
+            .serve_permissions_of(&request.get_ref().role)
             .await
             .map_err(status::from_error)?;
         let perm = perm.iter().map(permission_message).collect();

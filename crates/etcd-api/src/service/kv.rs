@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use balsa_kv_service::server::Store as _;
 use balsa_kv_statemachine::codec::requests;
 use balsa_kv_statemachine::{KeyRange, RequestOp, Revision, TxnRequest};
 use balsa_proto::etcdserverpb::{self as wire, kv_server::Kv};
@@ -115,11 +116,7 @@ impl Kv for KvHandler {
     ) -> Result<Response<wire::CompactionResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let wire::CompactionRequest { revision, physical } = request.into_inner();
-        let result = if physical {
-            context.backend.client().compact_physical(Revision(revision)).await
-        } else {
-            context.backend.client().compact(Revision(revision)).await
-        };
+        let result = context.backend.compact(Revision(revision), physical).await;
 
         let result = result.map_err(|error| context.write_error(error))?;
         let header = Some(context.header(result.revision));

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_kv_service::server::RenewalBatch;
+use balsa_kv_service::server::{RenewalBatch, Store as _};
 use balsa_kv_statemachine::LeaseId;
 use balsa_kv_statemachine::codec::requests;
 use balsa_memory_budget::{Permit, SMALL_BYTES};
@@ -42,7 +42,7 @@ impl Lease for LeaseHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let request = requests::grant_lease(request.get_ref());
 
-        let granted = context.backend.client().grant_lease_with(request).await;
+        let granted = context.backend.grant_lease(request).await;
         let granted = granted.map_err(|error| context.write_error(error))?;
         context.metrics.count_lease(granted.ttl_seconds);
 
@@ -59,7 +59,7 @@ impl Lease for LeaseHandler {
         request: Request<wire::LeaseRevokeRequest>,
     ) -> Result<Response<wire::LeaseRevokeResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
-        let revoked = context.backend.client().revoke_lease(LeaseId(request.get_ref().id)).await;
+        let revoked = context.backend.revoke_lease(LeaseId(request.get_ref().id)).await;
         let revision = revoked.map_err(|error| context.write_error(error))?;
         Ok(Response::new(wire::LeaseRevokeResponse { header: Some(context.header(revision)) }))
     }
@@ -96,7 +96,7 @@ impl Lease for LeaseHandler {
         let wire::LeaseTimeToLiveRequest { id, keys } = request.into_inner();
 
         let backend = &context.backend;
-        let time = backend.client().lease_time(LeaseId(id)).await.map_err(status::from_error)?;
+        let time = backend.lease_time(LeaseId(id)).await.map_err(status::from_error)?;
         let mut found = time.map(|time| (time, Vec::new()));
 
         if let Some((time, _)) = found

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use balsa_kv_service::ElectionObserver;
-use balsa_kv_service::server::{Backend, LockKey, keys_below};
+use balsa_kv_service::server::{Backend, LockKey, Store as _, keys_below, queue};
 use balsa_kv_statemachine::{DeleteRangeRequest, GrantLeaseRequest, KeyRange, LeaseId, Revision};
 use balsa_proto::v3electionpb::{self as wire, election_server::Election};
 use balsa_proto::v3lockpb::{
@@ -41,7 +41,7 @@ async fn lease_or_new(backend: &Backend, lease: LeaseId) -> Result<LeaseId, Stat
         return Ok(lease);
     }
     let request = GrantLeaseRequest { lease: LeaseId::NONE, ttl_seconds: TTL_SECONDS };
-    let granted = backend.client().grant_lease_with(request).await;
+    let granted = backend.grant_lease(request).await;
     Ok(granted.map_err(from_lock_error)?.lease)
 }
 
@@ -72,7 +72,7 @@ impl Lock for LockHandler {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let range = KeyRange::single(request.into_inner().key);
         let request = DeleteRangeRequest { range, prev_kv: false };
-        let deleted = context.backend.client().delete_range(request).await;
+        let deleted = context.backend.delete_range(request).await;
         let deleted = deleted.map_err(from_lock_error)?;
         let header = Some(context.header(deleted.revision));
         Ok(Response::new(UnlockResponse { header }))
@@ -120,7 +120,7 @@ impl Election for LockHandler {
         let wire::ProclaimRequest { leader, value } = request.into_inner();
         let (lock_key, lease) = lock_key_of(leader)?;
         let lease = lease_or_new(&context.backend, lease).await?;
-        let revision = context.backend.set_value(&lock_key, lease, value).await;
+        let revision = queue::set_value(&context.backend, &lock_key, lease, value).await;
         let header = Some(context.header(revision.map_err(from_lock_error)?));
         Ok(Response::new(wire::ProclaimResponse { header }))
     }
@@ -167,7 +167,7 @@ impl Election for LockHandler {
     ) -> Result<Response<wire::ResignResponse>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
         let (lock_key, _) = lock_key_of(request.into_inner().leader)?;
-        let revision = context.backend.resign(&lock_key).await;
+        let revision = queue::resign(&context.backend, &lock_key).await;
         let header = Some(context.header(revision.map_err(from_lock_error)?));
         Ok(Response::new(wire::ResignResponse { header }))
     }

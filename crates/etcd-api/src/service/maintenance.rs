@@ -212,7 +212,7 @@ fn quota(status: &NodeStatus) -> i64 {
 
 fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::StatusResponse {
     let bytes = |bytes| i64::try_from(bytes).unwrap_or(i64::MAX);
-    let no_leader = status.leader.is_none().then(|| status::message(&Error::NoLeader));
+    let no_leader = status.leader.is_none().then(|| Error::NoLeader.message());
 
     let alarms = status.alarms.iter();
     let alarms = alarms.map(|alarm| format!("memberID:{:x} alarm:{} ", alarm.member, alarm.kind));

@@ -194,12 +194,12 @@ impl Context {
     /// cleanly.
     pub(crate) fn end_of_stream(&self, metadata: &MetadataMap) -> StreamEnd {
         let stop = self.stop.clone();
-        let leadership = self.leadership.clone();
+        let leaderless = self.backend.wait_until_leaderless();
         let mut health = self.health.clone();
-        let timeout = requires_leader(metadata).then_some(3 * self.backend.election_timeout());
+        let requires_leader = requires_leader(metadata);
         let verdict = move |health: &ClusterHealth| match health.diagnosis.condition {
             Condition::OutOfService => Some(status::stopped()),
-            Condition::Lagging if timeout.is_some() => Some(status::no_leader()),
+            Condition::Lagging if requires_leader => Some(status::no_leader()),
             _ => None,
         };
         Box::pin(async move {
@@ -210,7 +210,7 @@ impl Context {
             tokio::select! {
                 () = stop.cancelled() => status::stopped(),
                 Some(status) = must_move => status,
-                () = leader_missing(leadership, timeout) => status::no_leader(),
+                () = leaderless, if requires_leader => status::no_leader(),
             }
         })
     }
@@ -236,19 +236,6 @@ impl Context {
         }
         status::from_error(error)
     }
-}
-
-/// Waits until there has been no leader for `timeout`. Never returns if `timeout` is `None`.
-async fn leader_missing(mut leadership: Receiver<Leadership>, timeout: Option<Duration>) {
-    let Some(timeout) = timeout else { return std::future::pending().await };
-    // An error means that the node has stopped. The services detect that themselves.
-    while leadership.wait_for(|now| now.leader.is_none()).await.is_ok() {
-        let back = leadership.wait_for(|now| now.leader.is_some());
-        if tokio::time::timeout(timeout, back).await.is_err() {
-            return;
-        }
-    }
-    std::future::pending().await
 }
 
 fn requires_leader(metadata: &MetadataMap) -> bool {

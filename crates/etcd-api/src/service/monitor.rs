@@ -136,7 +136,7 @@ impl MonitorHandler {
             return Ok(Arc::clone(writes));
         }
 
-        let read = |view: &KvView| Ok(view.recent_writes()?);
+        let read = |view: &KvView| view.recent_writes().map_err(Error::storage);
         let writes = self.context.backend.read_latest(read).await?;
         let writes = Arc::new(writes);
 
@@ -185,7 +185,7 @@ async fn count_space(backend: &Backend) -> Result<SpaceUsage, Error> {
     while let Some(start) = next {
         let batch_start = Instant::now();
         let read = move |view: &KvView| {
-            let next = view.count_space(&start, &mut counter)?;
+            let next = view.count_space(&start, &mut counter).map_err(Error::storage)?;
             Ok((next, counter))
         };
         (next, counter) = backend.read_latest(read).await?;

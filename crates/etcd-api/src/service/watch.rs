@@ -146,9 +146,7 @@ impl Stream for WatchResponseStream {
                     // Return `Unavailable`, which makes clients log in again and resume their
                     // watches on a new stream.
                     Err(error) if error.auth().is_some() => {
-                        return Poll::Ready(Some(Err(Status::unavailable(status::message(
-                            &error,
-                        )))));
+                        return Poll::Ready(Some(Err(Status::unavailable(error.message()))));
                     }
                     Err(error) => return Poll::Ready(Some(Err(status::from_error(error)))),
                 }
@@ -278,7 +276,7 @@ impl WatchResponseStream {
 /// Formats the reason for which a watcher is cancelled. As in etcd, an auth error is formatted like
 /// a Go gRPC status, because clients compare the text.
 fn cancel_reason(error: &Error) -> String {
-    let message = status::message(error);
+    let message = error.message();
     match error.auth() {
         Some(_) => format!("rpc error: code = {:?} desc = {message}", status::code(error)),
         None => message,

@@ -6,6 +6,7 @@ pub(crate) mod space;
 
 use std::time::Duration;
 
+use balsa_client::store::Store as _;
 use balsa_kv_statemachine::background::{AutoCompaction, Compactor};
 use balsa_kv_statemachine::{CompactRequest, KvError, KvReader, MemberAttributes, Operation};
 use balsa_raft_core::{RoleName, Time};
@@ -52,7 +53,7 @@ pub(crate) async fn compact_automatically(
         let is_leader = replica.leadership().borrow().role == RoleName::Leader;
         let request = compactor.run(now, &reader.view(), is_leader);
         if let Some(CompactRequest { revision }) = request {
-            match backend.client().compact(revision).await {
+            match backend.compact(revision, false).await {
                 // A client may have compacted more in the meantime.
                 Ok(_) | Err(Error::Request(KvError::Compacted)) => {
                     tracing::info!(revision = revision.0, "history compacted automatically");

@@ -131,35 +131,10 @@ pub trait Auditor: Send + Sync {
     fn allow(&self);
 }
 
-/// Users and roles.
+/// What only a node in the same process offers.
 ///
 /// A node's own client may do everything. Permissions apply to clients of the etcd API, and to
 /// those from [`Auth::login`] and [`Auth::as_user`].
-///
-/// ```no_run
-/// # async fn run(client: balsa_kv_service::Client) -> Result<(), balsa_kv_service::Error> {
-/// use balsa_kv_statemachine::KeyRange;
-/// use balsa_kv_statemachine::auth::Access;
-///
-/// client.auth().add_user("root", Some("a long secret")).await?;
-/// client.auth().grant_role("root", "root").await?;
-/// client.auth().add_role("jobs").await?;
-/// client.auth().grant_permission("jobs", Access::ReadWrite, KeyRange::prefix("jobs/")).await?;
-/// client.auth().add_user("worker", Some("another one")).await?;
-/// client.auth().grant_role("worker", "jobs").await?;
-/// client.auth().enable().await?;
-///
-/// let worker = client.auth().login("worker", "another one").await?;
-/// worker.put("jobs/7", "done").await?;
-/// assert!(worker.get("secrets/1").await.is_err());
-/// # Ok(())
-/// # }
-/// ```
-///
-/// # Errors
-///
-/// Rejections are [`AuthError`]s, which [`Error::auth`] returns. Without a quorum, calls
-/// fail with [`Error::TimedOut`], and a change [may still take effect](Error::is_outcome_unknown).
 impl Auth<'_> {
     /// Logs in, and returns a client that acts with the user's permissions. The client is valid
     /// until the user's password changes.
@@ -176,92 +151,39 @@ impl Auth<'_> {
         Ok(self.backend.with_identity(Identity::from(caller)).client())
     }
 
-    /// Adds a user. A user without a password can authenticate only with a client certificate.
-    pub async fn add_user(self, user: &str, password: Option<&str>) -> Result<(), Error> {
-        let password_hash = match password {
-            Some(password) => Some(self.backend.hash_password(password).await?),
-            None => None,
-        };
-        self.change(AuthChange::AddUser { user: user.to_owned(), password_hash }).await
-    }
-
-    /// Sets a user's password, which invalidates all of that user's tokens.
-    pub async fn change_password(self, user: &str, password: &str) -> Result<(), Error> {
-        let password_hash = self.backend.hash_password(password).await?;
-        self.change(AuthChange::ChangePassword { user: user.to_owned(), password_hash }).await
-    }
-
-    /// Adds a role without permissions.
-    pub async fn add_role(self, role: &str) -> Result<(), Error> {
-        self.change(AuthChange::AddRole { role: role.to_owned() }).await
-    }
-
-    /// Grants a role to a user.
-    pub async fn grant_role(self, user: &str, role: &str) -> Result<(), Error> {
-        self.change(AuthChange::GrantRole { user: user.into(), role: role.into() }).await
-    }
-
-    /// Grants a role access to a range of keys.
-    pub async fn grant_permission(
-        self,
-        role: &str,
-        access: Access,
-        range: KeyRange,
-    ) -> Result<(), Error> {
-        let permission = Permission { access, range };
-        self.change(AuthChange::GrantPermission { role: role.to_owned(), permission }).await
-    }
-
-    /// Enables authentication. The user `root` must have the role `root`.
-    pub async fn enable(self) -> Result<(), Error> {
-        self.change(AuthChange::SetEnabled(true)).await
-    }
-
-    /// Applies any change to users and roles, including deletions and revocations.
-    pub async fn change(self, change: AuthChange) -> Result<(), Error> {
-        self.backend.write(Operation::Auth(change)).await.map(drop)
-    }
-
     /// Whether authentication is enabled, according to this node's local state. For an up-to-date
     /// result, call [`Client::read_barrier`] first.
     pub fn status(self) -> AuthStatus {
         self.backend.inner.reader.auth_status()
     }
+}
 
-    /// The names of all users, in order.
-    pub async fn users(self) -> Result<Vec<String>, Error> {
-        Ok(self.backend.serve_users().await?.response)
-    }
-
-    /// The names of all roles, in order.
-    pub async fn roles(self) -> Result<Vec<String>, Error> {
-        Ok(self.backend.serve_roles().await?.response)
+impl Backend {
+    /// Applies a change to users and roles.
+    pub async fn change_auth(&self, change: AuthChange) -> Result<(), Error> {
+        self.write(Operation::Auth(change)).await.map(drop)
     }
 
     /// Returns a user's roles, in order. A user without the role `root` may query only themselves.
-    pub async fn roles_of(self, user: &str) -> Result<Vec<String>, Error> {
-        let view = self.backend.view(Consistency::Linearizable).await?;
-        let is_own = self.backend.identity.caller.name() == Some(user);
-        self.backend
-            .authorize_on(&view, (!is_own).then_some(RequiredPermission::Root).as_slice())?;
+    pub async fn serve_roles_of(&self, user: &str) -> Result<Vec<String>, Error> {
+        let view = self.view(Consistency::Linearizable).await?;
+        let is_own = self.identity.caller.name() == Some(user);
+        self.authorize_on(&view, (!is_own).then_some(RequiredPermission::Root).as_slice())?;
         Ok(view.auth().user(user)?.roles.iter().cloned().collect())
     }
 
     /// Returns a role's permissions. A user without the role `root` may query only the roles that
     /// they have.
-    pub async fn permissions_of(self, role: &str) -> Result<Vec<Permission>, Error> {
-        let view = self.backend.view(Consistency::Linearizable).await?;
-        let user = view.auth().user_of(&self.backend.identity.caller).ok().flatten();
+    pub async fn serve_permissions_of(&self, role: &str) -> Result<Vec<Permission>, Error> {
+        let view = self.view(Consistency::Linearizable).await?;
+        let user = view.auth().user_of(&self.identity.caller).ok().flatten();
         let is_own = user.is_some_and(|user| user.roles.contains(role));
-        self.backend
-            .authorize_on(&view, (!is_own).then_some(RequiredPermission::Root).as_slice())?;
+        self.authorize_on(&view, (!is_own).then_some(RequiredPermission::Root).as_slice())?;
         let granted = view.auth().role(role)?.permissions();
         let all = Permission { access: Access::ReadWrite, range: KeyRange::from_key("") };
         Ok(if role == ROOT { vec![all] } else { granted.to_vec() })
     }
-}
 
-impl Backend {
     /// The name of this client's user. `None` if the client is not a user, or if authentication is
     /// disabled.
     pub fn user(&self) -> Option<&str> {

@@ -142,7 +142,7 @@ fn write_backup(
 ) {
     let failed = |error: BackupError| match error {
         _ if chunks.is_closed() => Error::Stopped,
-        BackupError::Storage(error) => error.into(),
+        BackupError::Storage(error) => Error::storage(error),
         error => Error::internal(error),
     };
 

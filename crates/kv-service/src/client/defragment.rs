@@ -93,7 +93,10 @@ impl Backend {
             && !inner.replica.is_state_suspect()
         {
             let why = format!("it cannot be defragmented until this damage is repaired: {what}");
-            return Err(StorageError::Rejected { directory: "the state".to_owned(), why }.into());
+            return Err(Error::storage(StorageError::Rejected {
+                directory: "the state".to_owned(),
+                why,
+            }));
         }
 
         // Wait until the log is synced. Deletes reach the store only after their entries are
@@ -149,7 +152,13 @@ impl Backend {
                 has_room
             })
         };
-        Ok(self.inner.runtime.spawn_blocking(run).await.map_err(|_| Error::Stopped)??)
+        Ok(self
+            .inner
+            .runtime
+            .spawn_blocking(run)
+            .await
+            .map_err(|_| Error::Stopped)?
+            .map_err(Error::storage)?)
     }
 
     /// Whether the disk has `bytes` of free space for the next step of a defragmentation.

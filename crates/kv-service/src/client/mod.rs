@@ -3,7 +3,7 @@
 //!
 //! | Type | Calls |
 //! |---|---|
-//! | [`Client`] | keys, watches, leases and locks |
+//! | [`Client`] | keys, watches, leases and locks; `store.rs` connects it with `balsa_client` |
 //! | [`Auth`], [`Cluster`], [`Maintenance`] | administration, through methods of the client |
 //! | [`Backend`] | the logic below those, which a server calls directly |
 //!
@@ -13,6 +13,7 @@
 mod auth;
 mod backup;
 mod browse;
+mod changes;
 mod defragment;
 mod leases;
 mod lists;
@@ -25,6 +26,7 @@ mod root;
 mod root_password;
 mod server;
 mod standby;
+mod store;
 mod telemetry;
 mod tokens;
 mod versions;
@@ -33,21 +35,21 @@ mod writes;
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::ops::Deref;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-#[cfg(doc)]
-use balsa_kv_statemachine::KvError;
+pub use balsa_client::Consistency;
+use balsa_client::store::{Admin as _, Store};
 use balsa_kv_statemachine::auth::{Caller, needs_of_txn};
 use balsa_kv_statemachine::limits::MAX_ALARMS;
 use balsa_kv_statemachine::limits::{DEFAULT_REQUEST_BYTES, DEFAULT_TXN_OPS};
 use balsa_kv_statemachine::watch::WatchCounts;
 use balsa_kv_statemachine::{
-    Activity, Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, CompactRequest,
-    CompactResponse, DeleteRangeRequest, DeleteRangeResponse, KeyRange, KvReader, KvView,
-    Operation, PutRequest, PutResponse, Reply, Response, Revision, TxnRequest, TxnResponse,
-    check_delete_range, check_put, check_txn, codec,
+    Activity, Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, DeleteRangeRequest,
+    DeleteRangeResponse, KvReader, KvView, Operation, PutRequest, PutResponse, Reply, Response,
+    Revision, TxnRequest, TxnResponse, check_delete_range, check_put, check_txn, codec,
 };
 use balsa_memory_budget::{Accounts, Meter, Pools};
 use balsa_raft_core::{Index, NodeId, RoleName, Term};
@@ -55,9 +57,9 @@ use balsa_raft_runtime::config::RaftConfig;
 use balsa_raft_runtime::environment::{Environment, Executor};
 use balsa_raft_runtime::{Diagnosis, NotReady, Replica, ReplicaHandle, Settings};
 use balsa_raft_storage::StateStore;
-use bytes::Bytes;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use self::reads::{QUICK_READ_BYTES, is_point_read};
 use crate::calls::PeerCaller;
@@ -69,9 +71,8 @@ use crate::space::{SpaceLimit, WriteLimits};
 pub use auth::{Auditor, AuthConfig, Identity};
 pub use backup::Backup;
 pub use browse::BrowsePage;
-pub use leases::{LeaseCounts, LeaseGuard, LeaseTime};
+pub use leases::LeaseCounts;
 pub use lists::ListReader;
-pub use locks::{ElectionObserver, LockGuard, LockKey, keys_below};
 pub(crate) use members::PublishedMembers;
 pub use passwords::network;
 pub use reads::MeteredResponse;
@@ -79,26 +80,10 @@ pub use renewals::RenewalBatch;
 pub use root_password::{RootPassword, UnusableRoot};
 pub use server::PeerHandler;
 pub use versions::FormatVersions;
-pub use watch::{NodeWatchStream, StreamItem, Watch};
+pub use watch::{NodeWatchStream, StreamItem};
 
 use auth::NodeAuth;
 use renewals::{LeaseQueue, LeaseTracker};
-
-/// How often [`Client::compact_physical`] checks whether the history is removed.
-const COMPACTION_POLL: Duration = Duration::from_millis(10);
-
-/// How fresh the result of a read must be.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Consistency {
-    /// The read includes every write that was acknowledged, on any node, before the read began.
-    #[default]
-    Linearizable,
-    /// The read returns this node's local state, which may be stale. After a crash, it may even
-    /// miss the last writes that this node had applied, until the node is
-    /// [ready](Client::wait_until_ready).
-    Serializable,
-}
 
 /// The number of read threads that are used without a permit from a pool. They serve backups, one
 /// hash computation, and the two loops that deliver watch events.
@@ -215,27 +200,31 @@ impl NodeStatus {
 
 /// A client of a node in the same process.
 ///
+/// It dereferences and converts to a [`balsa_client::Client`], which has the calls for keys, watches,
+/// leases and locks. Code that takes that type also works with a remote cluster. This type adds what
+/// only a node in the same process can offer.
+///
 /// Clones share the same node, and calls work in any async task. Writes go through the leader;
-/// reads are served by this node.
-///
-/// If there is no leader, a request is retried until its timeout, because it cannot have been
-/// executed. A request that may have been executed is never retried, and its error reports that the
-/// outcome is unknown. Under overload, requests wait for their turn.
-///
-/// The client's own methods cover keys, watches, leases and locks. For administration, see
-/// [`Client::auth`], [`Client::cluster`] and [`Client::maintenance`].
-///
-/// # Errors
-///
-/// Each method names the errors that are typical for it. In addition, any call can fail with:
-///
-/// - an [authorization error](Error::auth), if the client acts as a user;
-/// - [`Error::TooManyRequests`], which is safe to retry after a backoff;
-/// - [`Error::Storage`], if the disk fails;
-/// - [`KvError::Corrupt`], if it writes while the alarm CORRUPT is raised.
+/// reads are served by this node. Under overload, requests wait for their turn.
 #[derive(Clone, Debug)]
 pub struct Client {
-    backend: Backend,
+    backend: Arc<Backend>,
+    /// The same backend, behind the calls that all clients have.
+    shared: balsa_client::Client,
+}
+
+impl Deref for Client {
+    type Target = balsa_client::Client;
+
+    fn deref(&self) -> &balsa_client::Client {
+        &self.shared
+    }
+}
+
+impl From<Client> for balsa_client::Client {
+    fn from(client: Client) -> balsa_client::Client {
+        client.shared
+    }
 }
 
 /// The interface through which a server, such as the gRPC API, serves remote callers. It implements
@@ -246,7 +235,7 @@ pub struct Client {
 ///
 /// The methods named `serve_…` return a memory permit along with the response. The server must keep
 /// the permit until the response is sent. For calls whose responses are always small, it can use
-/// [`Backend::client`] instead.
+/// the methods of [`Store`] instead.
 #[derive(Clone)]
 pub struct Backend {
     pub(crate) inner: Arc<Inner>,
@@ -267,14 +256,24 @@ impl fmt::Debug for Backend {
 
 impl From<Client> for Backend {
     fn from(client: Client) -> Backend {
-        client.backend
+        Backend::clone(&client.backend)
     }
 }
 
-/// Manages users, roles and permissions. [`Client::auth`] returns it.
+/// Manages users, roles and permissions. [`Client::auth`] returns it. It dereferences to the calls
+/// that all clients have, and those show an example.
 #[derive(Clone, Copy, Debug)]
 pub struct Auth<'a> {
     backend: &'a Backend,
+    shared: balsa_client::auth::Auth<'a>,
+}
+
+impl<'a> Deref for Auth<'a> {
+    type Target = balsa_client::auth::Auth<'a>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.shared
+    }
 }
 
 /// Lists and changes the members, and moves the leader. [`Client::cluster`] returns it.
@@ -309,7 +308,7 @@ impl Client {
 impl Backend {
     /// See [`Client::auth`].
     pub fn auth(&self) -> Auth<'_> {
-        Auth { backend: self }
+        Auth { backend: self, shared: (self as &dyn Store).into() }
     }
 
     /// See [`Client::cluster`].
@@ -325,7 +324,8 @@ impl Backend {
     /// Returns a [`Client`] with the same identity and the same memory and thread accounts as this
     /// backend.
     pub fn client(&self) -> Client {
-        Client { backend: self.clone() }
+        let backend = Arc::new(self.clone());
+        Client { shared: (Arc::clone(&backend) as Arc<dyn Store>).into(), backend }
     }
 
     /// Builds the backend of a node that has just started. Call [`Backend::start_tasks`] next.
@@ -359,6 +359,7 @@ impl Backend {
             runtime: node.runtime.handle(),
             read_threads: node.runtime.read_threads(),
             stopping: CancellationToken::new(),
+            releases: TaskTracker::new(),
         }));
         (backend, lease_queue)
     }
@@ -437,6 +438,8 @@ pub(crate) struct Inner {
     read_threads: Executor,
     /// Cancelled when the node stops. Then all watches end.
     pub stopping: CancellationToken,
+    /// The revocations of the leases whose guards were dropped.
+    releases: TaskTracker,
 }
 
 impl Inner {
@@ -456,115 +459,6 @@ impl Inner {
             lineage: self.replica.lineage,
             member: self.replica.member,
         }
-    }
-}
-
-/// Writes.
-impl Client {
-    /// Writes a key.
-    ///
-    /// # Errors
-    ///
-    /// [`KvError::EmptyKey`], or [`Error::TooLarge`] above [`ClientLimits::request_bytes`].
-    ///
-    /// [`KvError::NoSpace`] if the quota is reached or no majority has free disk space. A state in
-    /// memory that reaches its default quota returns [`Error::MemoryFull`] instead.
-    ///
-    /// After [`Error::TimedOut`] or [`Error::Stopped`], the write may still take effect; see
-    /// [`Error::is_outcome_unknown`].
-    pub async fn put(
-        &self,
-        key: impl Into<Bytes>,
-        value: impl Into<Bytes>,
-    ) -> Result<PutResponse, Error> {
-        self.put_with(PutRequest::new(key, value)).await
-    }
-
-    /// Writes a key, with all options.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Client::put`]. Also [`KvError::LeaseNotFound`], and [`KvError::KeyNotFound`] if
-    /// `ignore_value` or `ignore_lease` is set and the key does not exist.
-    pub async fn put_with(&self, request: PutRequest) -> Result<PutResponse, Error> {
-        Ok(self.backend.serve_put(request).await?.response)
-    }
-
-    /// Deletes a key. Returns whether it existed.
-    ///
-    /// # Errors
-    ///
-    /// [`KvError::EmptyKey`]. After [`Error::TimedOut`] or [`Error::Stopped`], the delete may still
-    /// take effect; see [`Error::is_outcome_unknown`].
-    pub async fn delete(&self, key: impl Into<Bytes>) -> Result<bool, Error> {
-        let request = DeleteRangeRequest { range: KeyRange::single(key), prev_kv: false };
-        Ok(self.delete_range(request).await?.deleted > 0)
-    }
-
-    /// Deletes a range of keys.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Client::delete`]. Also [`KvError::DeletionTooLarge`]: delete smaller ranges.
-    pub async fn delete_range(
-        &self,
-        request: DeleteRangeRequest,
-    ) -> Result<DeleteRangeResponse, Error> {
-        Ok(self.backend.serve_delete_range(request).await?.response)
-    }
-
-    /// Executes a transaction.
-    ///
-    /// A read-only transaction does not go through the log. `consistency` applies only to read-only
-    /// transactions.
-    ///
-    /// # Errors
-    ///
-    /// [`KvError::TooManyOps`], [`KvError::DuplicateKey`] if a branch writes a key twice, or the
-    /// error of a step, which rejects the whole transaction. After [`Error::TimedOut`] or
-    /// [`Error::Stopped`], the transaction may still take effect; see
-    /// [`Error::is_outcome_unknown`].
-    pub async fn txn(
-        &self,
-        request: TxnRequest,
-        consistency: Consistency,
-    ) -> Result<TxnResponse, Error> {
-        Ok(self.backend.serve_txn(request, consistency).await?.response)
-    }
-
-    /// Deletes the history below a revision. The members then remove it from their disks in the
-    /// background.
-    ///
-    /// # Errors
-    ///
-    /// [`KvError::Compacted`] at or below the last compaction, or [`KvError::FutureRevision`].
-    /// After [`Error::TimedOut`] or [`Error::Stopped`], the compaction may still take effect; see
-    /// [`Error::is_outcome_unknown`].
-    pub async fn compact(&self, revision: Revision) -> Result<CompactResponse, Error> {
-        let operation = Operation::Compact(CompactRequest { revision });
-        let Response::Compact(response) = self.backend.write(operation).await? else {
-            unreachable!("the response to a compaction is a compact response")
-        };
-
-        Ok(response)
-    }
-
-    /// Like [`Client::compact`], but also waits until this node has removed the history from its
-    /// disk, however long that takes.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Client::compact`].
-    pub async fn compact_physical(&self, revision: Revision) -> Result<CompactResponse, Error> {
-        let response = self.compact(revision).await?;
-
-        while !self.backend.inner.reader.view().is_compaction_finished() {
-            if self.backend.inner.replica.has_ended() {
-                return Err(Error::Stopped);
-            }
-            self.backend.inner.replica.sleep(COMPACTION_POLL).await;
-        }
-        Ok(response)
     }
 }
 
@@ -661,33 +555,8 @@ impl Backend {
     }
 }
 
-/// Readiness.
+/// What this node knows, without asking the leader.
 impl Client {
-    /// Waits until this node has applied every write that was acknowledged, on any node, before
-    /// this call. Serializable reads then see those writes. Each call needs a leader with a quorum.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
-    pub async fn read_barrier(&self) -> Result<(), Error> {
-        self.backend.read_barrier().await
-    }
-
-    /// Waits until this node has caught up with a leader for the first time since it started. This
-    /// needs a quorum, and has no timeout.
-    ///
-    /// A ready node never serves keys or users that are older than those it had before the restart,
-    /// even after a power failure. It stays ready if it loses the quorum later.
-    ///
-    /// A node with a [`RootPassword`] also waits until authentication has been enabled.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Stopped`].
-    pub async fn wait_until_ready(&self) -> Result<(), Error> {
-        self.backend.wait_until_ready().await
-    }
-
     /// Checks whether the node is [ready](Client::wait_until_ready), without waiting. A server must
     /// not serve any data until this succeeds.
     ///
@@ -766,6 +635,15 @@ impl Backend {
 }
 
 impl Maintenance<'_> {
+    /// The part of [`Maintenance::status`] that a remote client can get too.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Stopped`].
+    pub async fn member_status(self) -> Result<balsa_client::cluster::Status, Error> {
+        self.backend.member_status().await
+    }
+
     /// The status of the node.
     ///
     /// This may block while a slow disk holds up the state store.

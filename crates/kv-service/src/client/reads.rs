@@ -27,19 +27,18 @@ use std::time::Duration;
 
 use balsa_kv_statemachine::auth::{Access, RequiredPermission};
 use balsa_kv_statemachine::{
-    HashKv, HashPart, KeyRange, KeyValue, KvView, RangeRequest, RangeResponse, ReadError,
-    RequestOp, Revision, StateHash, TxnRequest, check_range,
+    HashKv, HashPart, KvView, RangeRequest, RangeResponse, ReadError, RequestOp, Revision,
+    StateHash, TxnRequest, check_range,
 };
 use balsa_memory_budget::{Meter, Permit, SMALL_BYTES};
 use balsa_panics::{Scope, catch, lock};
 use balsa_raft_core::Index;
 use balsa_raft_runtime::environment::Executor;
-use bytes::Bytes;
 use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Backend, Client, Consistency, Inner, Maintenance};
-use crate::error::Error;
+use super::{Backend, Consistency, Inner, Maintenance};
+use crate::error::{Error, from_raft};
 
 /// How many bytes of rows a read may scan on a thread for quick reads. Beyond this limit, it
 /// counts as a long read.
@@ -87,35 +86,6 @@ const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 pub(super) struct ReadIndexCounters {
     pub failed: AtomicU64,
     pub slow: AtomicU64,
-}
-
-/// Reads.
-impl Client {
-    /// Reads a key, linearizably.
-    ///
-    /// # Errors
-    ///
-    /// [`KvError::EmptyKey`](balsa_kv_statemachine::KvError::EmptyKey), [`Error::TimedOut`] without
-    /// a quorum, or [`Error::Stopped`].
-    pub async fn get(&self, key: impl Into<Bytes>) -> Result<Option<KeyValue>, Error> {
-        let request = RangeRequest::new(KeyRange::single(key));
-        Ok(self.backend.serve_range(request, Consistency::Linearizable).await?.response.kvs.pop())
-    }
-
-    /// Reads a range of keys.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Client::get`]. Also [`Error::Request`] if the revision is compacted or in the
-    /// future, and [`Error::ReadTooLarge`] if the keys do not fit in the memory for responses: set
-    /// a limit.
-    pub async fn range(
-        &self,
-        request: RangeRequest,
-        consistency: Consistency,
-    ) -> Result<RangeResponse, Error> {
-        Ok(self.backend.serve_range(request, consistency).await?.response)
-    }
 }
 
 impl Backend {
@@ -208,7 +178,7 @@ impl Backend {
         if result.is_err() {
             counters.failed.fetch_add(1, Ordering::Relaxed);
         }
-        Ok(result?)
+        Ok(result.map_err(from_raft)?)
     }
 
     /// Like [`Backend::scan`], but authorizes the read against the state that it reads.
@@ -324,7 +294,11 @@ impl Maintenance<'_> {
     /// [`Error::Storage`] or [`Error::Stopped`].
     pub async fn state_hash(self) -> Result<(Index, StateHash), Error> {
         self.backend.authorize_root("").await?;
-        self.backend.read_latest(|view| Ok((view.applied().index, view.state_hash()?))).await
+        self.backend
+            .read_latest(|view| {
+                Ok((view.applied().index, view.state_hash().map_err(Error::storage)?))
+            })
+            .await
     }
 
     /// The latest revision, and the lowest 32 bits of [`Maintenance::state_hash`]. Members that
@@ -336,7 +310,9 @@ impl Maintenance<'_> {
     pub async fn hash(self) -> Result<(Revision, u32), Error> {
         self.backend.authorize_root("").await?;
         self.backend
-            .read_latest(|view| Ok((Revision(view.revision()), view.state_hash()?.0 as u32)))
+            .read_latest(|view| {
+                Ok((Revision(view.revision()), view.state_hash().map_err(Error::storage)?.0 as u32))
+            })
             .await
     }
 }
@@ -430,6 +406,7 @@ fn run_on<T: Send + 'static>(
 
 #[cfg(test)]
 mod tests {
+    use balsa_kv_statemachine::KeyRange;
     use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
     use super::*;

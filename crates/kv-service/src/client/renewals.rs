@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use balsa_client::lease::LeaseTime;
 use balsa_kv_statemachine::auth::{Access, Caller, RequiredPermission};
 use balsa_kv_statemachine::background::leases::{
     LeaseCall, LeaseKeeper, LeaseResponse, LeaseTiming,
@@ -31,7 +32,7 @@ use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Backend, Inner, LeaseTime};
+use super::{Backend, Inner};
 use crate::calls::{LeaseReply, LeaseRequest, MAX_LEASE_REQUESTS};
 use crate::error::Error;
 
@@ -484,7 +485,7 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
         keeper.run(inner.leases.now(), &view, inner.leading_term())
     };
 
-    Ok(runtime.spawn_blocking(run).await.unwrap_or(Ok(Vec::new()))?)
+    Ok(runtime.spawn_blocking(run).await.unwrap_or(Ok(Vec::new())).map_err(Error::storage)?)
 }
 
 /// Proposes lease expiries and clock ticks. If the proposal fails, a later run of the keeper

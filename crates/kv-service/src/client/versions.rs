@@ -14,7 +14,7 @@ impl Cluster<'_> {
     ///
     /// If the disk cannot be read.
     pub fn format_versions(self) -> Result<FormatVersions, Error> {
-        let data = self.backend.inner.reader.view().format_version()?;
+        let data = self.backend.inner.reader.view().format_version().map_err(Error::storage)?;
         Ok(self.backend.inner.replica.format_versions(data))
     }
 }

@@ -5,26 +5,23 @@
 //! [`balsa_kv_statemachine::watch`].
 
 use std::fmt;
-use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
-use std::vec;
 
+use balsa_kv_statemachine::KvReader;
 use balsa_kv_statemachine::auth::{Access, AuthError, AuthStatus, RequiredPermission};
 use balsa_kv_statemachine::watch::{
-    Event, HistoryReader, WatchConfig, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
+    HistoryReader, WatchConfig, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
 };
-use balsa_kv_statemachine::{KvError, KvReader};
 use balsa_memory_budget::Permit;
 use balsa_raft_runtime::environment::{Environment, Executor, Parker};
-use futures_core::Stream;
 use tokio::sync::futures::OwnedNotified;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{Backend, Client};
+use super::Backend;
 use crate::error::Error;
 
 /// The store counts as busy if at least this many new revisions are waiting when the watch thread
@@ -35,62 +32,6 @@ const BUSY_REVISIONS: u64 = 8;
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// See [`WatchConfig::inline_events`].
 const INLINE_EVENTS: usize = 4;
-
-/// The changes of some keys, as a [`Stream`] of [`Event`]s. [`Client::watch`] returns it.
-///
-/// A watch yields each change once, in order. It ends with an error if the node stops, if changes
-/// that it has not yielded yet are compacted, or if its user loses permission to read the keys.
-///
-/// A slow consumer delays no other client. Its watch falls behind, and later reads the missed
-/// changes from the store.
-///
-/// To resume the watch on another node, start it at the revision after the last revision that you
-/// have fully processed. One revision can have several events, so make sure that you have read all
-/// of them.
-pub struct Watch {
-    stream: NodeWatchStream,
-    events: vec::IntoIter<Event>,
-    /// The memory permits for `events`.
-    memory: Vec<Permit>,
-    has_ended: bool,
-}
-
-impl fmt::Debug for Watch {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Watch")
-            .field("stream", &self.stream)
-            .field("has_ended", &self.has_ended)
-            .finish_non_exhaustive()
-    }
-}
-
-impl Client {
-    /// Watches keys: returns their changes from now on, or from
-    /// [`WatchRequest::start_revision`] on.
-    ///
-    /// "Now" is this node's revision, which may be behind the cluster's, especially just after a
-    /// restart. Call [`Client::read_barrier`] first to skip all earlier writes.
-    ///
-    /// ```no_run
-    /// # async fn run(client: balsa_kv_service::Client) -> Result<(), balsa_kv_service::Error> {
-    /// let mut watch = client.watch(balsa_kv_statemachine::KeyRange::prefix("jobs/"))?;
-    /// while let Some(event) = watch.next().await {
-    ///     println!("{:?}", event?.kv);
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    ///
-    /// If the range is empty or not permitted, the revision is negative, or there are too many
-    /// watches.
-    pub fn watch(&self, request: impl Into<WatchRequest>) -> Result<Watch, Error> {
-        let mut stream = self.backend.watch_stream();
-        stream.add(0, request.into())?;
-        Ok(Watch { stream, events: Vec::new().into_iter(), memory: Vec::new(), has_ended: false })
-    }
-}
 
 impl Backend {
     /// Creates an empty watch stream.
@@ -110,54 +51,25 @@ impl Backend {
         }
     }
 
+    /// Waits until this node has had no leader for three election timeouts. A stream that requires
+    /// a leader ends then, as in etcd. The future must run on a tokio runtime.
+    pub fn wait_until_leaderless(&self) -> impl Future<Output = ()> + Send + use<> {
+        let mut leadership = self.inner.replica.leadership();
+        let timeout = 3 * self.election_timeout();
+        async move {
+            // An error means that the node has stopped. The streams detect that themselves.
+            while leadership.wait_for(|now| now.leader.is_none()).await.is_ok() {
+                let back = leadership.wait_for(|now| now.leader.is_some());
+                if tokio::time::timeout(timeout, back).await.is_err() {
+                    return;
+                }
+            }
+            std::future::pending().await
+        }
+    }
+
     fn auth_changed(&self) -> Pin<Box<OwnedNotified>> {
         Box::pin(Arc::clone(&self.inner.auth.changed).notified_owned())
-    }
-}
-
-impl Watch {
-    /// The next event; `None` after an error. This method is cancel safe.
-    pub async fn next(&mut self) -> Option<Result<Event, Error>> {
-        poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
-    }
-}
-
-impl Stream for Watch {
-    type Item = Result<Event, Error>;
-
-    fn poll_next(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Event, Error>>> {
-        while !self.has_ended {
-            let event = self.events.next();
-            if self.events.len() == 0 {
-                self.events = Vec::new().into_iter();
-                self.memory = Vec::new();
-            }
-
-            if let Some(event) = event {
-                return Poll::Ready(Some(Ok(event)));
-            }
-
-            let error = match ready!(self.stream.poll(context)) {
-                Ok(StreamItem::Update(WatchUpdate::Events { events, .. }, memory)) => {
-                    self.events = events.into_iter();
-                    self.memory = memory;
-                    continue;
-                }
-                Ok(StreamItem::Update(WatchUpdate::Progress { .. }, _)) => continue,
-                Ok(StreamItem::Update(WatchUpdate::Compacted { .. }, _)) => {
-                    KvError::Compacted.into()
-                }
-                Ok(StreamItem::Update(WatchUpdate::TooLarge { .. }, _)) => Error::EventsTooLarge,
-                Ok(StreamItem::Denied { .. }) => AuthError::PermissionDenied.into(),
-                Err(error) => error,
-            };
-            self.has_ended = true;
-            return Poll::Ready(Some(Err(error)));
-        }
-        Poll::Ready(None)
     }
 }
 
@@ -322,7 +234,7 @@ async fn read_history(backend: Backend, mut history: HistoryReader) -> Result<()
         let _thread = thread;
         history.run(memory)
     };
-    Ok(backend.on_read_thread(read).await??)
+    Ok(backend.on_read_thread(read).await?.map_err(Error::storage)?)
 }
 
 /// Starts the thread that delivers new changes to a store's watchers. The store's watch hub wakes

@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::{Backend, MeteredResponse};
 use crate::deletes::{Admission, DeleteGuard};
-use crate::error::Error;
+use crate::error::{Error, from_raft};
 use crate::quota::QuotaGuard;
 
 /// The memory that each step of a write takes while it is applied, in bytes.
@@ -49,7 +49,7 @@ impl Backend {
         // If disk space is tight, catch up before measuring a bulk delete. A lagging member would
         // miss the newest keys and underestimate the cost.
         if operation.deletes_in_bulk() && !lock(&self.inner.space.deletes).is_ample() {
-            Box::pin(self.inner.replica.read_index()).await?;
+            Box::pin(self.inner.replica.read_index()).await.map_err(from_raft)?;
         }
 
         let rewritten_bytes = self.measure(operation).await?;
@@ -103,7 +103,7 @@ impl Backend {
         let AdmittedWrite { payload, in_flight, quota, delete } = admitted;
         let written =
             self.inner.replica.write(codec::FORMAT, payload, Some(Arc::new((in_flight, delete))));
-        let Reply { outcome, took, view } = written.await?;
+        let Reply { outcome, took, view } = written.await.map_err(from_raft)?;
         drop(quota);
 
         let outcome = outcome.map_err(|error| self.inner.explain_no_space(error.into()));

@@ -5,33 +5,16 @@
 
 use balsa_proto::balsa::kv::v1::auth_change::{Change, Password};
 use balsa_proto::balsa::kv::v1::{self as wire, command};
-use balsa_proto::{authpb, etcdserverpb as etcd};
+use balsa_proto::etcdserverpb as etcd;
 use bytes::Bytes;
 use prost::Message;
 
-use crate::types::auth::{AuthChange, AuthError, AuthStatus, Caller, User};
+use crate::types::auth::{AuthChange, AuthStatus, Caller, User};
 use crate::types::error::KvError;
-use crate::types::permissions::{Access, Permission, Role};
+use crate::types::permissions::Role;
 use crate::types::request::KeyRange;
 
-/// Encodes a permission.
-pub fn permission_message(permission: &Permission) -> authpb::Permission {
-    let KeyRange { key, range_end } = permission.range.clone();
-    authpb::Permission { perm_type: permission.access as i32, key, range_end }
-}
-
-/// Decodes a permission.
-///
-/// # Errors
-///
-/// If the permission is missing or has an unknown type.
-pub fn read_permission(message: Option<&authpb::Permission>) -> Result<Permission, AuthError> {
-    let message = message.ok_or(AuthError::PermissionNotGiven)?;
-    let mut known = [Access::Read, Access::Write, Access::ReadWrite].into_iter();
-    let access = known.find(|access| *access as i32 == message.perm_type);
-    let range = KeyRange::between(message.key.to_vec(), message.range_end.to_vec());
-    Ok(Permission { access: access.ok_or(AuthError::InvalidChange)?, range })
-}
+pub use balsa_kv_types::codec::{permission_message, read_permission};
 
 pub(super) fn caller_message(caller: &Caller) -> Option<command::Caller> {
     match caller.clone() {

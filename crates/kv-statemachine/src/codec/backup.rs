@@ -78,20 +78,6 @@ pub(crate) fn key_value_length(kv: KeyValue) -> usize {
     mvccpb::KeyValue::from(kv).encoded_len()
 }
 
-impl From<KeyValue> for mvccpb::KeyValue {
-    #[inline]
-    fn from(kv: KeyValue) -> mvccpb::KeyValue {
-        mvccpb::KeyValue {
-            key: kv.key,
-            create_revision: kv.create_revision.0,
-            mod_revision: kv.mod_revision.0,
-            version: kv.version,
-            value: kv.value,
-            lease: kv.lease.0,
-        }
-    }
-}
-
 /// Encodes the row that etcd's database stores for the deletion of `key`.
 pub(crate) fn deletion(key: &Bytes) -> Bytes {
     key_value(KeyValue { key: key.clone(), ..KeyValue::default() })

@@ -14,6 +14,7 @@ pub(crate) mod backup;
 pub mod requests;
 pub mod standby;
 
+use balsa_kv_types::codec::{delete_range_message, put_message, txn_message};
 use balsa_proto::balsa::kv::v1 as wire;
 use balsa_proto::etcdserverpb as etcd;
 use balsa_raft_core::{Entry, Index, NodeId, Term};
@@ -27,8 +28,7 @@ use crate::types::auth::Caller;
 use crate::types::error::KvError;
 use crate::types::ids::{LeaseId, Revision};
 use crate::types::request::{
-    CompactRequest, Compare, CompareOperand, DeleteRangeRequest, LeaseTimeEvent, LeaseTimeRequest,
-    MemberAttributes, Operation, PutRequest, RangeRequest, RequestOp, TxnRequest,
+    CompactRequest, LeaseTimeEvent, LeaseTimeRequest, MemberAttributes, Operation,
 };
 
 /// The format of the payloads that [`encode`] returns, for [`Entry::format`].
@@ -184,86 +184,6 @@ fn lease_time_message(request: &LeaseTimeRequest) -> wire::LeaseTimeRequest {
         LeaseTimeEvent::Ticked { ticks } => Event::Ticks(ticks),
     };
     wire::LeaseTimeRequest { term: request.term.0, event: Some(event) }
-}
-
-fn put_message(request: &PutRequest) -> etcd::PutRequest {
-    etcd::PutRequest {
-        key: request.key.clone(),
-        value: request.value.clone(),
-        lease: request.lease.0,
-        prev_kv: request.prev_kv,
-        ignore_value: request.ignore_value,
-        ignore_lease: request.ignore_lease,
-    }
-}
-
-fn delete_range_message(request: &DeleteRangeRequest) -> etcd::DeleteRangeRequest {
-    etcd::DeleteRangeRequest {
-        key: request.range.key.clone(),
-        range_end: request.range.range_end.clone(),
-        prev_kv: request.prev_kv,
-    }
-}
-
-fn txn_message(request: &TxnRequest) -> etcd::TxnRequest {
-    etcd::TxnRequest {
-        compare: request.compare.iter().map(compare_message).collect(),
-        success: request.success.iter().map(request_op_message).collect(),
-        failure: request.failure.iter().map(request_op_message).collect(),
-    }
-}
-
-fn request_op_message(op: &RequestOp) -> etcd::RequestOp {
-    use etcd::request_op::Request;
-    let request = match op {
-        RequestOp::Range(request) => Request::RequestRange(range_message(request)),
-        RequestOp::Put(request) => Request::RequestPut(put_message(request)),
-        RequestOp::DeleteRange(request) => {
-            Request::RequestDeleteRange(delete_range_message(request))
-        }
-        RequestOp::Txn(request) => Request::RequestTxn(txn_message(request)),
-    };
-    etcd::RequestOp { request: Some(request) }
-}
-
-fn range_message(request: &RangeRequest) -> etcd::RangeRequest {
-    etcd::RangeRequest {
-        key: request.range.key.clone(),
-        range_end: request.range.range_end.clone(),
-        limit: request.limit,
-        revision: request.revision.0,
-        sort_order: request.sort_order as i32,
-        sort_target: request.sort_target as i32,
-        serializable: false,
-        keys_only: request.keys_only,
-        count_only: request.count_only,
-        min_mod_revision: request.min_mod_revision.0,
-        max_mod_revision: request.max_mod_revision.0,
-        min_create_revision: request.min_create_revision.0,
-        max_create_revision: request.max_create_revision.0,
-    }
-}
-
-fn compare_message(compare: &Compare) -> etcd::Compare {
-    use etcd::compare::{CompareTarget, TargetUnion};
-
-    let (target, operand) = match &compare.operand {
-        CompareOperand::Version(n) => (CompareTarget::Version, TargetUnion::Version(*n)),
-        CompareOperand::CreateRevision(n) => {
-            (CompareTarget::Create, TargetUnion::CreateRevision(n.0))
-        }
-        CompareOperand::ModRevision(n) => (CompareTarget::Mod, TargetUnion::ModRevision(n.0)),
-        CompareOperand::Value(value) => (CompareTarget::Value, TargetUnion::Value(value.clone())),
-        CompareOperand::Lease(n) => (CompareTarget::Lease, TargetUnion::Lease(n.0)),
-    };
-
-    etcd::Compare {
-        result: compare.result as i32,
-        target: target.into(),
-        key: compare.range.key.clone(),
-        range_end: compare.range.range_end.clone(),
-        target_union: Some(operand),
-    }
 }
 
 fn read_operation(operation: wire::command::Operation) -> Result<Operation, KvError> {

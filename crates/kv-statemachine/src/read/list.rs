@@ -22,7 +22,7 @@ use crate::mvcc::rows::Version;
 use crate::types::error::{KvError, ReadError};
 use crate::types::ids::Revision;
 use crate::types::limits::READ_ROW_OVERHEAD;
-use crate::types::request::{RangeRequest, SortOrder, SortTarget};
+use crate::types::request::RangeRequest;
 use crate::types::response::{KeyValue, RangeResponse};
 
 /// The position in a list that is being read in parts. At least one key remains to be read.
@@ -41,16 +41,6 @@ impl ListCursor {
     /// How many bytes the remaining keys add to the protobuf encoding of etcd's `RangeResponse`.
     pub fn encoded_bytes(&self) -> u64 {
         self.encoded_bytes
-    }
-}
-
-impl RangeRequest {
-    /// Whether this request is a *list*: it returns a range of keys in ascending key order.
-    /// [`KvView::begin_list`] splits only such responses into parts.
-    pub fn is_list(&self) -> bool {
-        let is_ascending =
-            self.sort_target == SortTarget::Key && self.sort_order != SortOrder::Descend;
-        is_ascending && !self.range.is_single() && !self.count_only
     }
 }
 

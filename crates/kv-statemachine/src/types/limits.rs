@@ -90,8 +90,7 @@ const _: () = assert!(MAX_RESPONSE_BYTES < MAX_TOUCHED_BYTES, "a response can be
 /// [deferred](crate::Response::Deferred).
 pub const APPLY_READ_BYTES: u64 = SMALL_BYTES;
 
-/// The charge for reading a key, in addition to its length.
-pub const READ_ROW_OVERHEAD: u64 = 128;
+pub use balsa_kv_types::READ_ROW_OVERHEAD;
 
 /// How many bytes deleting a key is charged, in addition to the key's length. This covers the key's
 /// history rows, which include a value of up to [`MAX_INLINE_BYTES`].

@@ -9,46 +9,7 @@ use crate::types::request::{
     DeleteRangeRequest, KeyRange, Operation, PutRequest, RequestOp, TxnRequest,
 };
 
-/// A kind of access to keys, numbered as in etcd.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Access {
-    /// Read, compare and watch.
-    Read = 0,
-    /// Put and delete.
-    Write = 1,
-    /// Both read and write access.
-    ReadWrite = 2,
-}
-
-impl Access {
-    /// The name that etcdctl uses.
-    pub fn name(self) -> &'static str {
-        match self {
-            Access::Read => "read",
-            Access::Write => "write",
-            Access::ReadWrite => "readwrite",
-        }
-    }
-
-    /// Splits `ReadWrite` into `Read` and `Write`, which a user may get from different roles. The
-    /// other kinds are returned as they are.
-    pub(crate) fn parts(self) -> &'static [Access] {
-        match self {
-            Access::Read => &[Access::Read],
-            Access::Write => &[Access::Write],
-            Access::ReadWrite => &[Access::Read, Access::Write],
-        }
-    }
-}
-
-/// A role's access to a range of keys.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Permission {
-    /// The kind of access.
-    pub access: Access,
-    /// The keys that it covers.
-    pub range: KeyRange,
-}
+pub use balsa_kv_types::{Access, Permission};
 
 /// A set of permissions that can be granted to users.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -5,6 +5,8 @@ use bytes::Bytes;
 use crate::types::ids::{LeaseId, Revision};
 use crate::types::request::GrantLeaseRequest;
 
+pub use balsa_kv_types::StandbyError;
+
 /// The placeholder TTL for a replayed lease whose real TTL is unknown, in seconds. This happens if
 /// the lease ended on the source before its TTL could be recorded.
 pub(crate) const STAND_IN_TTL_SECONDS: i64 = 60;
@@ -181,31 +183,4 @@ pub struct StandbyStatus {
     pub revision: Revision,
     /// `None` unless the store is a standby.
     pub standby: Option<StandbyState>,
-}
-
-/// Why a request that involves a standby was rejected.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, thiserror::Error)]
-#[non_exhaustive]
-pub enum StandbyError {
-    /// An ordinary write was sent to a standby.
-    #[error("the cluster is a standby")]
-    ReadOnly,
-    /// A [`StandbyCommand`] was sent to a cluster that is not a standby.
-    #[error("the cluster is not a standby")]
-    NotStandby,
-    /// The standby's data differs from its source's, so the replay has stopped.
-    /// [`StandbyState::divergence`] describes the difference.
-    #[error("the standby has diverged from its source")]
-    Diverged,
-    /// The replayed revisions come from a different archive or generation than the earlier
-    /// revisions.
-    #[error("the standby follows another archive or generation")]
-    OtherGeneration,
-    /// A replay would skip a revision, or a cutover's revision is not the standby's latest
-    /// revision.
-    #[error("the standby is at another revision")]
-    OtherRevision,
-    /// A promotion was requested, but no cutover is prepared at its revision.
-    #[error("no cutover is prepared at this revision")]
-    NotPrepared,
 }

@@ -58,9 +58,7 @@ pub use hub::WatchHub;
 pub use queue::WatchCounts;
 pub use stream::WatchStream;
 
-/// Text that appears in the cancel reason when a watch is cancelled because a single revision is
-/// too large to send. Clients can match on it.
-pub const REVISION_TOO_LARGE: &str = "the events of one revision exceed";
+pub use balsa_kv_types::REVISION_TOO_LARGE;
 
 /// Limits on how much a store's watches read and queue at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,6 +1,7 @@
 //! Tests of nodes that are embedded in a process through the Rust API.
 
 mod cluster;
+mod guards;
 // These tests read `/proc`.
 #[cfg(target_os = "linux")]
 mod leaks;

@@ -2,6 +2,7 @@
 //! namespace. `make test-full` runs them.
 
 mod auth;
+mod client;
 mod configurations;
 mod continuous;
 mod discovery;

@@ -117,7 +117,7 @@ async fn check_history(faults: usize, calls_per_step: u64, read_replicas: usize)
 
 /// Injects one fault until `during` completes: a kill, a partition, a pause or a cut link, in turn.
 /// Four faults hit the leader, and the next four the last of the other nodes.
-async fn inject_fault(
+pub(crate) async fn inject_fault(
     cluster: &mut Cluster,
     network: &Network,
     number: usize,

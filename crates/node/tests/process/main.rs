@@ -26,6 +26,7 @@ mod auth;
 mod backups;
 mod basics;
 mod checks;
+mod client;
 // Shifting the clocks needs LD_PRELOAD and the system calls of Linux.
 #[cfg(target_os = "linux")]
 mod clocks;

@@ -20,6 +20,7 @@
 
 mod change;
 mod codec;
+mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -28,6 +29,7 @@ use bytes::Bytes;
 
 pub use change::{Change, InvalidChange, Step};
 pub use codec::MembershipDecodeError;
+pub use status::{ChangeRejection, MemberStatus};
 
 use crate::history::TermStart;
 use crate::invariant::invariant;

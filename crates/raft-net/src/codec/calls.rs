@@ -333,6 +333,7 @@ pub(crate) fn outcome_from_wire(
     }
 }
 
+#[warn(clippy::wildcard_enum_match_arm)]
 fn failure_to_wire(failure: ChangeFailure) -> Rejection {
     match failure {
         ChangeFailure::NotMade => Rejection::NotMade,
@@ -348,6 +349,7 @@ fn failure_to_wire(failure: ChangeFailure) -> Rejection {
             ChangeRejection::NotEnoughStarted => Rejection::NotEnoughStarted,
             ChangeRejection::LastVoter => Rejection::LastVoter,
             ChangeRejection::Unhealthy => Rejection::Unhealthy,
+            _ => Rejection::NotMade,
         },
     }
 }

@@ -4,6 +4,8 @@ use balsa_testkit::repository;
 
 /// The crates that run in a simulation of whole nodes.
 const SIMULATED: &[&str] = &[
+    "client/src/leases.rs",
+    "client/src/locks",
     "memory-budget/src",
     "kv-service/src",
     "raft/src",
@@ -19,9 +21,9 @@ fn the_raft_crates_know_neither_the_store_nor_flags() {
 
 #[test]
 fn the_libraries_of_the_store_know_neither_flags_nor_the_prefix_of_errors() {
-    let store = ["kv-service/src", "kv-statemachine/src"];
-    forbid(&["--", "etcdserver:"], &store, &[]);
-    forbid(&["--"], &["etcd-api/src", "node/src"], &["node/src/bin"]);
+    let store = ["kv-service/src", "kv-statemachine/src", "kv-types/src"];
+    forbid(&["--", "etcdserver:"], &store, &["kv-types/src/messages.rs"]);
+    forbid(&["--"], &["client/src", "etcd-api/src", "node/src"], &["node/src/bin"]);
 }
 
 #[test]

@@ -22,13 +22,15 @@ const LAYERS: &[(&str, &[&str])] = &[
     ("raft-driver", &["raft-net"]),
     ("raft-runtime", &["raft-driver"]),
     ("raft", &["raft-runtime"]),
-    ("kv-statemachine", &["raft-storage", "memory-budget", "proto"]),
+    ("kv-types", &["raft-core", "proto"]),
+    ("client", &["kv-types", "sockets"]),
+    ("kv-statemachine", &["kv-types", "raft-storage", "memory-budget"]),
     ("kv-model", &["kv-statemachine"]),
-    ("kv-service", &["kv-statemachine", "raft-runtime"]),
+    ("kv-service", &["client", "kv-statemachine", "raft-runtime"]),
     ("http-server", &["sockets", "memory-budget"]),
     ("etcd-api", &["kv-service", "http-server", "console", "health"]),
     ("node", &["etcd-api", "backup", "go-syntax"]),
-    ("backup", &["kv-statemachine"]),
+    ("backup", &["client", "kv-statemachine"]),
     ("cli", &["backup", "sockets", "console", "go-syntax", "health"]),
     ("examples", &["node", "raft"]),
     ("sim", &["node", "raft", "kv-model"]),
@@ -54,6 +56,8 @@ const EXCLUDED: &[(&str, &[&str])] = &[
     ("-p balsa-raft --all-features", &["bcrypt"]),
     // A user with their own transport compiles neither gRPC nor TLS.
     ("-p balsa-raft --no-default-features", &["aws-lc-rs", "h2", "hyper", "rustls", "tonic"]),
+    // The client compiles none of the server, and no C.
+    ("-p balsa-client --edges build", &["aws-lc-sys", "balsa-raft-storage", "prost-build"]),
     ("-p balsa-sim -p balsa-examples", &["balsa-etcd-api"]),
     // The benchmark measures the store only from outside.
     ("-p balsa-bench", &["balsa-kv-statemachine"]),
@@ -91,6 +95,7 @@ fn builds_leave_out_what_they_do_not_need() {
 fn only_programs_choose_a_crypto_provider() {
     for (arguments, is_program) in [
         ("-p balsa-raft", false),
+        ("-p balsa-client", false),
         ("-p balsa-node --no-default-features --features rocksdb,server", false),
         ("-p balsa-node", true),
         ("-p balsa-cli", true),

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::process::ShutdownSignals;
 use crate::args::{BackupCommand, GlobalFlags, RecordArgs, RestoreArgs};
-use crate::connection::ClusterConnector;
+use crate::connection::connector;
 use crate::failure::{ExitKind, Failure};
 use crate::print::{Format, format_size, table};
 use crate::settings::Settings;
@@ -69,7 +69,7 @@ pub(crate) fn log(message: &str) {
 
 async fn record(globals: &GlobalFlags, args: &RecordArgs) -> Result<(), Failure> {
     let archive = Archive::at(&args.archive.location)?;
-    let source = ClusterConnector::new(Settings::resolve(globals)?)?;
+    let source = connector(&Settings::resolve(globals)?)?;
     let settings = RecorderConfig {
         snapshot_interval: args.snapshot_interval,
         retention: args.retention,

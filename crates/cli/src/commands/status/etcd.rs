@@ -53,7 +53,8 @@ async fn ask(
     }
 
     let attempts = member.client_ur_ls.iter().map(async |url| {
-        let connection = Connection::open(settings, url).await?.with_token_of(connection);
+        let connection =
+            Connection::open(&settings.connection(), url).await?.with_token_of(connection);
         let status = connection.maintenance().status(StatusRequest {}).await?.into_inner();
         if responder(&status) != member.id {
             return Err(Failure::new(ExitKind::Error, format!("{url} leads to another member")));

@@ -90,15 +90,16 @@ async fn query_all(settings: &Settings) -> Result<Report, Failure> {
 
 /// The cluster as one endpoint sees it.
 async fn query(settings: &Settings, endpoint: &str) -> Result<Report, Failure> {
-    let mut connection = match Connection::open(settings, endpoint).await {
-        Ok(connection) => connection,
-        Err(failure) => {
-            let Some(reason) = waits_for(settings, endpoint).await else { return Err(failure) };
-            let not_ready = Failure::new(ExitKind::Error, NOT_READY).with_hint(reason);
-            return Err(Failure { retry: RetryPolicy::All, ..not_ready });
-        }
-    };
-    let login = connection.log_in_if_leader_is_known(settings).await;
+    let mut connection =
+        match Connection::open(&settings.connection(), endpoint).await.map_err(Failure::from) {
+            Ok(connection) => connection,
+            Err(failure) => {
+                let Some(reason) = waits_for(settings, endpoint).await else { return Err(failure) };
+                let not_ready = Failure::new(ExitKind::Error, NOT_READY).with_hint(reason);
+                return Err(Failure { retry: RetryPolicy::All, ..not_ready });
+            }
+        };
+    let login = log_in_if_leader_is_known(&mut connection, settings).await;
     // Without a leader, go on: the server may need no login, or accept the client's certificate.
     if let Err(failure) = &login
         && failure.message() != NO_LEADER
@@ -117,6 +118,23 @@ async fn query(settings: &Settings, endpoint: &str) -> Result<Report, Failure> {
         login?;
     }
     report
+}
+
+/// Logs in. If the server knows no leader, this fails at once instead of waiting for an election.
+async fn log_in_if_leader_is_known(
+    connection: &mut Connection,
+    settings: &Settings,
+) -> Result<(), Failure> {
+    let config = settings.connection();
+    let mut strict = connection.clone().requiring_leader(true);
+    match timeout(settings.dial_timeout, strict.log_in(&config)).await {
+        Ok(login) => login?,
+        // The leader may have failed just before the first attempt. By now the server has noticed,
+        // and fails the second attempt at once.
+        Err(_) => strict.log_in(&config).await?,
+    }
+    *connection = strict.requiring_leader(false);
+    Ok(())
 }
 
 /// What the endpoint waits for, if it is a member that is running but not ready. Such a member

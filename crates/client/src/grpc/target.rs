@@ -1,54 +1,44 @@
 //! Parses and dials a single endpoint.
 
-use std::future::{Ready, ready};
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Duration;
 
-use balsa_proto::Channel;
 use balsa_sockets::endpoint::{Address, EndpointParts, http_port};
 use balsa_sockets::socket::Socket;
-use balsa_sockets::tls::{Tls, explain};
-use hyper_util::rt::TokioIo;
+use balsa_sockets::tls::{Tls, TlsConfig, explain};
+use http::Uri;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
-use tonic::transport::{Endpoint, Uri};
-use tower_service::Service;
 
-use crate::failure::{ExitKind, Failure, root_cause};
-use crate::settings::{Settings, TlsFlags};
-
-/// The minimum interval between pings.
-///
-/// Servers close an idle connection that is pinged more often than every five seconds. etcdctl has
-/// the same minimum, because grpc-go raises any shorter interval to ten seconds.
-const MIN_PING_INTERVAL: Duration = Duration::from_secs(10);
+use super::{CallError, Config, Connection, root_cause};
 
 /// A parsed endpoint.
 #[derive(Clone, Debug)]
-pub(crate) struct Target {
+pub struct Target {
     /// The endpoint as the user wrote it.
-    pub name: String,
-    endpoint: Endpoint,
+    pub(super) name: String,
+    /// The scheme and the authority that the server sees.
+    pub(super) origin: Uri,
+    pub(super) config: Config,
     address: Address,
     tls: Option<Tls>,
-    dial_timeout: Duration,
 }
 
 impl Target {
     /// Parses an endpoint. As in etcdctl, `https` and `unixs` always use TLS, `http` never does,
-    /// and other schemes use it if a TLS flag is set.
+    /// and other schemes use it if [`Config::tls`] is set.
     ///
     /// # Errors
-    /// The endpoint is malformed.
-    pub(crate) fn new(name: &str, settings: &Settings) -> Result<Target, Failure> {
-        let malformed = |reason: &str| {
-            Failure::new(ExitKind::BadArguments, format!("invalid endpoint {name}: {reason}"))
-                .with_hint("endpoints look like 127.0.0.1:2379, https://host:2379 or unix:///path")
+    ///
+    /// The endpoint is malformed, or needs TLS and TLS cannot be used.
+    pub fn new(name: &str, config: &Config) -> Result<Target, CallError> {
+        let malformed = |reason: &str| CallError::InvalidEndpoint {
+            endpoint: name.to_owned(),
+            reason: reason.to_owned(),
         };
 
         // As in etcdctl, a user or a path in the endpoint is ignored, and a port without a host
@@ -60,10 +50,8 @@ impl Target {
 
         let tls = match parts.uses_tls {
             Some(false) if parts.socket.is_none() => None,
-            Some(true) if settings.tls.is_none() => {
-                TlsFlags { is_required: true, ..TlsFlags::default() }.load()?
-            }
-            _ => settings.tls.clone(),
+            Some(true) if config.tls.is_none() => Some(Tls::load(TlsConfig::default())?),
+            _ => config.tls.clone(),
         };
         let is_tls = tls.is_some();
         let address = parts.address(Some(http_port(is_tls))).map_err(malformed)?;
@@ -73,41 +61,30 @@ impl Target {
             Address::Tcp { host, .. } => host.clone(),
             Address::Unix(_) => "localhost".to_owned(),
         };
-        // Always give tonic an `http` URL, or it would run a second TLS handshake. The origin sets
-        // the scheme that the server sees.
-        let endpoint = Endpoint::from_shared(format!("http://{authority}"));
-        let mut endpoint = endpoint.map_err(|error| malformed(&root_cause(&error)))?;
-        if is_tls && let Ok(origin) = format!("https://{authority}").parse() {
-            endpoint = endpoint.origin(origin);
-        }
+        let scheme = if is_tls { "https" } else { "http" };
+        let origin = Uri::try_from(format!("{scheme}://{authority}"));
+        let origin = origin.map_err(|error| malformed(&root_cause(&error)))?;
 
-        Ok(Target {
-            name: name.to_owned(),
-            endpoint: endpoint
-                .http2_keep_alive_interval(settings.keepalive_time.max(MIN_PING_INTERVAL))
-                .keep_alive_timeout(settings.keepalive_timeout),
-            address,
-            tls,
-            dial_timeout: settings.dial_timeout,
-        })
+        Ok(Target { name: name.to_owned(), origin, config: config.clone(), address, tls })
     }
 
     /// Connects, and verifies the protocol from the server's first bytes.
     ///
     /// # Errors
+    ///
     /// A description of the failure.
-    pub(crate) async fn connect(&self) -> Result<Channel, String> {
+    pub(super) async fn connect(&self) -> Result<Connection, String> {
         let resolved = self.resolve().await?;
-        match timeout(self.dial_timeout, self.open(&resolved)).await {
+        match timeout(self.config.dial_timeout, self.open(&resolved)).await {
             Ok(opened) => opened,
             Err(_) => Err("no response within the dial timeout; see the member's log".to_owned()),
         }
     }
 
     /// Whether anything accepts a connection within the dial timeout.
-    pub(crate) async fn is_listening(&self) -> bool {
+    pub async fn is_listening(&self) -> bool {
         let Ok(resolved) = self.resolve().await else { return false };
-        timeout(self.dial_timeout, self.open_socket(&resolved))
+        timeout(self.config.dial_timeout, self.open_socket(&resolved))
             .await
             .is_ok_and(|socket| socket.is_ok())
     }
@@ -115,8 +92,9 @@ impl Target {
     /// Fetches a page from the server over HTTP.
     ///
     /// # Errors
+    ///
     /// A description of the failure.
-    pub(crate) async fn fetch_page(&self, path: &str) -> Result<String, String> {
+    pub async fn fetch_page(&self, path: &str) -> Result<String, String> {
         let (socket, host) = self.open_socket(&self.resolve().await?).await?;
         let page = match &self.tls {
             Some(tls) => fetch(tls.connect(socket, host, "http/1.1").await, path).await,
@@ -136,12 +114,12 @@ impl Target {
         Ok(found.map_err(|error| root_cause(&error))?.collect())
     }
 
-    async fn open(&self, resolved: &[SocketAddr]) -> Result<Channel, String> {
+    async fn open(&self, resolved: &[SocketAddr]) -> Result<Connection, String> {
         let (socket, host) = self.open_socket(resolved).await?;
-        let Some(tls) = &self.tls else { return self.open_channel(Box::new(socket)).await };
+        let Some(tls) = &self.tls else { return self.start_http2(Box::new(socket)).await };
         let stream = tls.connect(socket, host, "h2").await;
         let stream = stream.map_err(|error| format!("TLS failed: {error}"))?;
-        self.open_channel(Box::new(stream)).await
+        self.start_http2(Box::new(stream)).await
     }
 
     /// Opens the socket. Also returns the host name that the server's certificate must match.
@@ -166,9 +144,9 @@ impl Target {
         }
     }
 
-    async fn open_channel(&self, stream: Box<dyn Io>) -> Result<Channel, String> {
+    async fn start_http2(&self, stream: Box<dyn Io>) -> Result<Connection, String> {
         let (stream, protocol) = DetectingStream::new(stream);
-        let channel = self.endpoint.connect_with_connector(SingleConnector(Some(stream))).await;
+        let connection = Connection::handshake(stream, self).await;
         let closed = match self.tls {
             Some(_) => {
                 "the server closed the TLS connection; it may have rejected the client certificate"
@@ -177,7 +155,7 @@ impl Target {
         };
 
         match protocol.await.map_err(|_| closed)? {
-            Ok(Protocol::Http2) => channel.map(Channel::from).map_err(|error| root_cause(&error)),
+            Ok(Protocol::Http2) => connection,
             Ok(Protocol::Tls) => Err("the server requires TLS: use https://".to_owned()),
             Ok(Protocol::Http1) => {
                 Err("the server speaks only HTTP/1: is this its client port?".to_owned())
@@ -207,30 +185,10 @@ async fn fetch(
     Ok(String::from_utf8_lossy(&page).into_owned())
 }
 
-/// A connection with or without TLS. It is boxed so that tonic's transport is compiled only once.
+/// A connection with or without TLS. It is boxed so that the HTTP/2 client is compiled only once.
 trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Io for S {}
-
-/// A connector that hands out a single connection, which is already open. This keeps the channel
-/// from reconnecting by itself when the connection breaks, since the channel cannot know whether
-/// the request is safe to retry.
-struct SingleConnector(Option<DetectingStream>);
-
-impl Service<Uri> for SingleConnector {
-    type Response = TokioIo<DetectingStream>;
-    type Error = io::Error;
-    type Future = Ready<Result<Self::Response, io::Error>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), io::Error>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, _: Uri) -> Self::Future {
-        let gone = || io::Error::new(io::ErrorKind::NotConnected, "the connection is closed");
-        ready(self.0.take().map(TokioIo::new).ok_or_else(gone))
-    }
-}
 
 /// The length of an HTTP/2 frame header: three bytes of length, then the type and other fields.
 const HEADER_BYTES: usize = 9;
@@ -250,7 +208,7 @@ const TLS: [u8; 2] = [0x16, 0x15];
 /// process. An HTTP/2 server starts with a SETTINGS frame (RFC 9113, section 3.4), and other
 /// servers can often be identified by their first bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Protocol {
+enum Protocol {
     /// HTTP/2.
     Http2,
     /// TLS.
@@ -263,7 +221,7 @@ pub(crate) enum Protocol {
 
 impl Protocol {
     /// Detects the protocol. `None` if more bytes are needed.
-    pub(crate) fn detect(bytes: &[u8]) -> Option<Protocol> {
+    fn detect(bytes: &[u8]) -> Option<Protocol> {
         // Go servers send this message to a plaintext client.
         let text = String::from_utf8_lossy(bytes);
         match bytes {

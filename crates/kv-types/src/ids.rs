@@ -12,8 +12,7 @@ use std::ops::{Add, Sub};
 /// changes a key increments the revision.
 ///
 /// ```
-/// use balsa_kv_statemachine::watch::WatchRequest;
-/// use balsa_kv_statemachine::{KeyRange, Revision};
+/// use balsa_kv_types::{KeyRange, Revision, WatchRequest};
 ///
 /// // Resume a watch after the last change that was seen.
 /// let seen = Revision(41);
@@ -70,7 +69,7 @@ impl fmt::Display for Revision {
 /// Passing a revision where a lease id is expected does not compile:
 ///
 /// ```compile_fail,E0308
-/// use balsa_kv_statemachine::{GrantLeaseResponse, PutRequest};
+/// use balsa_kv_types::{GrantLeaseResponse, PutRequest};
 ///
 /// let granted = GrantLeaseResponse::default();
 /// let put = PutRequest { lease: granted.revision, ..PutRequest::new("key", "value") };

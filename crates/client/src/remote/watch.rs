@@ -1,0 +1,316 @@
+//! A remote watch. A task reads its stream into a short queue.
+//!
+//! [`Watcher`] knows the revision to resume from. That revision means nothing if the cluster has been
+//! restored from a backup in the meantime: the watch would silently skip the changes that get the
+//! old revisions again. So before it resumes, the task checks that the cluster still has the same
+//! id, every revision that the watch has heard of, and the last event.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use balsa_kv_types::{Error, Event, EventKind, KvError, Revision, WatchRequest};
+use balsa_proto::etcdserverpb as wire;
+use balsa_proto::etcdserverpb::watch_create_request::FilterType;
+use bytes::Bytes;
+use tokio::sync::mpsc::error::TrySendError;
+use tokio::sync::{Notify, mpsc};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+use super::errors::{Failure, from_cancel_reason};
+use super::starting::StartGuard;
+use super::{Remote, read, responses};
+use crate::grpc::{AttemptError as _, RECONNECT_BACKOFF, RetryPolicy, Servers, Watcher};
+use crate::store::{Change, Changes, PROGRESS_INTERVAL};
+
+/// How many responses wait for the program.
+const QUEUE_LENGTH: usize = 16;
+
+/// If the program takes nothing from a full queue for this long, the stream is closed until it does.
+/// An unread stream would hold memory here and on the member.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How often an idle watch asks for its progress, even if the program does not want to know. It could
+/// not resume from a revision that has been compacted since its last event.
+const IDLE_PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How soon a request for progress is repeated. etcd ignores one while the watch is catching up.
+const PROGRESS_RETRY: Duration = Duration::from_millis(200);
+
+/// The program's end of a watch.
+#[derive(Debug)]
+pub(super) struct RemoteChanges {
+    queue: mpsc::Receiver<Result<Change, Error>>,
+    controls: Arc<Controls>,
+    _task: AbortOnDropHandle<()>,
+}
+
+#[derive(Debug, Default)]
+struct Controls {
+    requires_leader: AtomicBool,
+    progress_requested: Notify,
+}
+
+struct WatchTask {
+    servers: Arc<Servers>,
+    watcher: Watcher,
+    /// A key that the watch's user may read.
+    first_key: Bytes,
+    notifies_progress: bool,
+    /// Whether the program waits for a report of progress.
+    owes_progress: bool,
+    /// Set until a watch from now on knows its first revision.
+    starting: Option<StartGuard>,
+    /// The header with the highest revision so far.
+    newest: Option<wire::ResponseHeader>,
+    last_event: Option<Event>,
+    queue: mpsc::Sender<Result<Change, Error>>,
+    controls: Arc<Controls>,
+}
+
+/// Starts the task of a watch.
+pub(super) fn start(remote: &Remote, request: WatchRequest) -> RemoteChanges {
+    let WatchRequest { range, start_revision, no_put, no_delete, prev_kv, progress_notify } =
+        request;
+    let filters = [(no_put, FilterType::Noput), (no_delete, FilterType::Nodelete)];
+    let first_key = if range.key.is_empty() { Bytes::from_static(b"\0") } else { range.key };
+    let create = wire::WatchCreateRequest {
+        key: first_key.clone(),
+        range_end: range.range_end,
+        start_revision: start_revision.0,
+        filters: filters
+            .iter()
+            .filter(|(is_set, _)| *is_set)
+            .map(|(_, kind)| *kind as i32)
+            .collect(),
+        prev_kv,
+        ..wire::WatchCreateRequest::default()
+    };
+
+    let (sender, queue) = mpsc::channel(QUEUE_LENGTH);
+    let controls = Arc::<Controls>::default();
+    let task = WatchTask {
+        servers: Arc::clone(&remote.servers),
+        watcher: Watcher::new(Arc::clone(&remote.servers), create),
+        first_key,
+        notifies_progress: progress_notify,
+        owes_progress: false,
+        starting: (start_revision == Revision::NONE).then(|| remote.starting.add()),
+        newest: None,
+        last_event: None,
+        queue: sender,
+        controls: Arc::clone(&controls),
+    };
+    let task = AbortOnDropHandle::new(remote.runtime.spawn(task.run()));
+    RemoteChanges { queue, controls, _task: task }
+}
+
+impl Changes for RemoteChanges {
+    fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Change, Error>> {
+        // Without an error, the task ends only when its runtime shuts down.
+        self.queue.poll_recv(context).map(|change| change.unwrap_or(Err(Error::Stopped)))
+    }
+
+    fn request_progress(&mut self) {
+        self.controls.progress_requested.notify_one();
+    }
+
+    fn require_leader(&mut self) {
+        self.controls.requires_leader.store(true, Ordering::Relaxed);
+    }
+}
+
+impl WatchTask {
+    async fn run(mut self) {
+        let error = self.run_until_error().await;
+        self.starting = None;
+        self.watcher.disconnect();
+        // An error means that the program has dropped the watch.
+        let _ = self.queue.send(Err(error)).await;
+    }
+
+    async fn run_until_error(&mut self) -> Error {
+        // A watch with a start revision has nothing to find out or to check at first.
+        let mut needs_check = self.starting.is_some();
+        loop {
+            if needs_check && let Err(error) = Box::pin(self.check_until_done()).await {
+                return error;
+            }
+            if let Err(error) = self.follow().await {
+                return error;
+            }
+            needs_check = true;
+        }
+    }
+
+    /// Passes on the responses of one stream. Returns `Ok` if the watch can resume on another one.
+    async fn follow(&mut self) -> Result<(), Error> {
+        let interval =
+            if self.notifies_progress { PROGRESS_INTERVAL } else { IDLE_PROGRESS_INTERVAL };
+        let mut timer =
+            std::pin::pin!(sleep(if self.owes_progress { PROGRESS_RETRY } else { interval }));
+        let mut is_idle = true;
+
+        loop {
+            let response = tokio::select! {
+                biased;
+                () = self.controls.progress_requested.notified() => {
+                    self.owes_progress = true;
+                    self.watcher.request_progress();
+                    timer.as_mut().reset(Instant::now() + PROGRESS_RETRY);
+                    continue;
+                }
+                () = &mut timer => {
+                    let is_due = std::mem::replace(&mut is_idle, true);
+                    if self.owes_progress && !Box::pin(self.report_if_ahead()).await? {
+                        return Ok(());
+                    }
+                    self.owes_progress |= is_due && self.notifies_progress;
+                    if is_due || self.owes_progress {
+                        self.watcher.request_progress();
+                    }
+                    let next = if self.owes_progress { PROGRESS_RETRY } else { interval };
+                    timer.as_mut().reset(Instant::now() + next);
+                    continue;
+                }
+                response = self.watcher.try_next() => response.map_err(Failure::from),
+            };
+
+            let response = match response {
+                Ok(response) => response,
+                Err(failure) if failure.retry_policy() == RetryPolicy::Never => {
+                    return Err(failure.into());
+                }
+                Err(_) => {
+                    sleep(RECONNECT_BACKOFF).await;
+                    return Ok(());
+                }
+            };
+
+            is_idle &= response.events.is_empty();
+            if let Some(change) = self.accept(response)?
+                && !self.deliver(change).await
+            {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Takes note of a response, and returns what the program learns from it.
+    fn accept(&mut self, response: wire::WatchResponse) -> Result<Option<Change>, Error> {
+        if response.compact_revision != 0 {
+            return Err(KvError::Compacted.into());
+        }
+        if response.canceled {
+            return Err(from_cancel_reason(&response.cancel_reason));
+        }
+
+        let header = response.header.unwrap_or_default();
+        let newest = self.newest.get_or_insert(header);
+        if header.cluster_id != newest.cluster_id {
+            return Err(Error::HistoryChanged);
+        }
+        newest.revision = newest.revision.max(header.revision);
+
+        if !response.events.is_empty() {
+            let events: Vec<Event> = response.events.into_iter().map(responses::event).collect();
+            self.last_event =
+                events.last().map(|last| Event { prev_kv: None, kv: last.kv.clone(), ..*last });
+            return Ok(Some(Change::Events(events)));
+        }
+
+        // A member that lags may report less than the watch has already delivered.
+        let is_current = !response.created && header.revision + 1 >= self.watcher.next_revision();
+        let is_wanted = is_current && std::mem::take(&mut self.owes_progress);
+        Ok(is_wanted.then_some(Change::Progress(Revision(header.revision))))
+    }
+
+    /// Queues a change for the program. Returns false if the stream was closed meanwhile.
+    async fn deliver(&mut self, change: Change) -> bool {
+        let Err(TrySendError::Full(change)) = self.queue.try_send(Ok(change)) else { return true };
+
+        if let Ok(Ok(slot)) = timeout(STALL_TIMEOUT, self.queue.reserve()).await {
+            slot.send(change);
+            return true;
+        }
+        self.watcher.disconnect();
+        // An error means that the program has dropped the watch.
+        let _ = self.queue.send(change).await;
+        false
+    }
+
+    /// Reports progress if the watch waits for a revision that does not exist yet, because members
+    /// report none for such a watch. Returns what [`WatchTask::deliver`] returns.
+    async fn report_if_ahead(&mut self) -> Result<bool, Error> {
+        match self.latest().await {
+            Ok(latest) if latest.revision < self.watcher.next_revision() => {
+                self.owes_progress = false;
+                Ok(self.deliver(Change::Progress(Revision(latest.revision))).await)
+            }
+            Err(Error::HistoryChanged) => Err(Error::HistoryChanged),
+            // The stream fails too if the error matters.
+            Ok(_) | Err(_) => Ok(true),
+        }
+    }
+
+    /// Repeats [`WatchTask::check`] through an outage, unless the watch requires a leader.
+    async fn check_until_done(&mut self) -> Result<(), Error> {
+        loop {
+            match self.check().await {
+                Err(error) if error.is_outcome_unknown() || is_turned_away(&error) => {}
+                outcome => return outcome,
+            }
+            if self.controls.requires_leader.load(Ordering::Relaxed) {
+                return Err(Error::NoLeader);
+            }
+            sleep(RECONNECT_BACKOFF).await;
+        }
+    }
+
+    /// Checks that the cluster has the history that the watch has seen. A watch from now on gets its
+    /// first revision here.
+    async fn check(&mut self) -> Result<(), Error> {
+        let latest = self.latest().await?;
+        if self.starting.take().is_some() {
+            self.watcher.start_at(latest.revision + 1);
+        }
+
+        let Some(Event { kind, kv, .. }) = &self.last_event else { return Ok(()) };
+        let request = wire::RangeRequest {
+            key: kv.key.clone(),
+            revision: kv.mod_revision.0,
+            ..wire::RangeRequest::default()
+        };
+        let found = match read(&self.servers, request).await {
+            // Only the other checks are possible then.
+            Err(Error::Request(KvError::Compacted)) => return Ok(()),
+            response => response?.kvs.pop().map(responses::key_value),
+        };
+
+        let expected = (*kind == EventKind::Put).then_some(kv);
+        if found.as_ref() == expected { Ok(()) } else { Err(Error::HistoryChanged) }
+    }
+
+    /// The header of a linearizable read, which cannot be behind any earlier header.
+    async fn latest(&mut self) -> Result<wire::ResponseHeader, Error> {
+        let key = self.first_key.clone();
+        let request = wire::RangeRequest { key, count_only: true, ..wire::RangeRequest::default() };
+        let latest = read(&self.servers, request).await?.header.unwrap_or_default();
+
+        match self.newest.replace(latest) {
+            Some(seen)
+                if seen.cluster_id != latest.cluster_id || seen.revision > latest.revision =>
+            {
+                Err(Error::HistoryChanged)
+            }
+            _ => Ok(latest),
+        }
+    }
+}
+
+/// Whether a request was not served for a reason that may pass.
+fn is_turned_away(error: &Error) -> bool {
+    matches!(error, Error::NoLeader | Error::TooManyRequests | Error::Unreachable(_))
+}
