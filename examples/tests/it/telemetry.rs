@@ -48,6 +48,8 @@ async fn the_current_prometheus_exporter_receives_the_metrics() {
         let count = printed.lines().find_map(|line| line.strip_prefix(&series)?.parse().ok());
         assert!(count.is_some_and(|count: u64| count > 0), "{series}is not in\n{printed}");
     }
+    let latency = "balsa_client_call_duration_seconds_count{method=\"put\"} ";
+    assert!(printed.contains(latency), "{printed}");
 }
 
 /// Returns what the example has printed, and the spans that it has exported.

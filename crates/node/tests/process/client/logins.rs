@@ -41,7 +41,7 @@ async fn a_client_logs_in_again_with_its_new_password() {
         ann.put("app/2", "").await.expect("put with a new token");
 
         cluster.kill_node(0);
-        cluster.start_all().await;
+        cluster.spawn().expect("start node");
         ann.read_barrier().await.expect("reconnect");
         ann.put("app/3", "").await.expect("put after a restart");
         for key in ["app/1", "app/2", "app/3"] {

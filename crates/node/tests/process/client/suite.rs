@@ -486,7 +486,7 @@ pub(crate) async fn a_member_is_maintained(client: &Client) -> Outcome {
 
     // All three stores have the same hash for the same writes.
     maintenance.defragment().await?;
-    assert_eq!(maintenance.hash_kv(Revision::NONE).await?.hash, 0);
+    assert_eq!(maintenance.hash_kv(Revision::NONE).await?.hash, 2_866_009_245);
 
     let mut backup = maintenance.backup().await?;
     let mut file = Vec::new();
