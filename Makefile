@@ -15,7 +15,7 @@ include scripts/builds.mk tests/ci.mk tests/long.mk
 # Where `make run` and `make test` keep the state: memory or rocksdb. The log is always on disk.
 STORE := memory
 ifeq ($(STORE),rocksdb)
-STORE_FEATURES := --features balsa-node/rocksdb
+STORE_FEATURES := --features balsa-node/rocksdb,balsa-node/jemalloc
 # Neither build can use the data of the other.
 DEV_FLAGS := --data-dir balsa-dev-rocksdb
 run test: quick-rocksdb
@@ -32,36 +32,32 @@ PREFIX ?= /usr/local
 DESTDIR ?=
 FROM :=
 
-.PHONY: help run learn test build install dist check fmt docs clean proto references screenshots doc
+.PHONY: help run learn test build install dist check fmt docs clean proto console references screenshots doc
 
 help:
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
 
 run: ## Build and start three nodes, with their data in ./balsa-dev; ARGS="--nodes 5" passes flags to `balsa dev`
-	@# Both mostly wait for downloads the first time. The build reports any error of the second.
-	@scripts/console & cargo tree --locked --edges no-dev >/dev/null || true; wait
 	$(BUILD_QUICK) $(STORE_FEATURES)
 	@echo "In another terminal: export PATH=$(abspath $(TARGET_DIR))/debug:\$$PATH"
 	@BALSA_DEV_MAKE_COMMAND="make run$(if $(STORE_FEATURES), STORE=$(STORE))" \
 		exec $(TARGET_DIR)/debug/balsa dev $(DEV_FLAGS) $(ARGS)
 
 learn: ## Serve the Raft course and its playground on this machine; needs Node.js
-	@scripts/console --packages
+	@scripts/console
 	cargo build $(SIMULATOR)
 	@exec node console/scripts/learn.mjs $(SIM) $(PORT)
 
 test: ## Run the tests that need only Rust and a C compiler; .ci/run has all that a change must pass
 	@$(if $(STORE_FEATURES),$(WITH_ROCKSDB)) scripts/test $(STORE_FEATURES)
 
-build: deps announce ## Build balsa, kvctl and kvbench for production: optimized, with RocksDB and the web console
-	@scripts/console --required
+build: deps announce ## Build balsa, kvctl and kvbench for production: optimized, with RocksDB
 	cargo build $(FULL)
 
 install: $(if $(FROM)$(SUDO_USER),,build) ## Install the production server below PREFIX (/usr/local); see docs/install.md
 	@scripts/install "$(or $(FROM),$(TARGET_DIR)/release)" "$(PREFIX)" "$(DESTDIR)"
 
 dist: deps $(addprefix $(TARGET_DIR)/etcd/,benchmark kubebench) ## Build balsa and kvctl for a release, optimized by a profile of a load; 20 minutes after `make build`
-	@scripts/console --required
 	scripts/dist $(TARGET_DIR) $(TARGET_DIR)/etcd
 	@echo "They are in $(TARGET_DIR)/dist"
 
@@ -73,12 +69,12 @@ fmt: ## Format the source
 	if [[ -d console/node_modules ]]; then npm --prefix console run --silent fmt; fi
 
 docs: $(SIM_BUILD) ## Build the documentation site and check its links; needs mdBook, Python and Node.js
-	@scripts/console --required
+	@scripts/console viewer
 	scripts/site $(SIM) $(TARGET_DIR)/site
 
 clean: ## Remove what was built
 	cargo clean
-	rm -rf console/dist console/node_modules console/test-results crates/console/bundle/*
+	rm -rf console/dist console/node_modules console/test-results
 
 # What is generated on request.
 
@@ -86,13 +82,17 @@ clean: ## Remove what was built
 proto:
 	cargo run $(TOOLS) --package balsa-proto-codegen -- proto proto/src/generated
 
+# Generate the bundle of the web console again, and build the viewer of simulated runs; needs Node.js.
+console:
+	@scripts/console bundle viewer
+
 # Generate docs/flags.md and docs/metrics.md again; needs Python.
 references:
 	$(BUILD_QUICK)
 	scripts/references $(TARGET_DIR)/debug
 
 # Take the screenshots of the documents again.
-screenshots: build simulator
+screenshots: console build simulator
 	CONSOLE_LONG=1 CONSOLE_WARM_UP=45 BALSA_SIM="$(abspath $(SIM))" \
 		BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- looks playground
 	for image in docs/images/*.png; do cp "console/test-results/screenshots/$${image##*/}" "$$image"; done

@@ -10,16 +10,16 @@
 # Set ROCKSDB_LIB_DIR to link a prebuilt RocksDB instead of compiling it.
 
 BINARIES := --locked --package balsa-node --package balsa-cli
-FULL := $(BINARIES) --package balsa-bench --release --features balsa-node/rocksdb,balsa-node/s3,balsa-cli/s3
+FULL := $(BINARIES) --package balsa-bench --release --features balsa-node/production,balsa-cli/production
 # Selecting binaries instead of packages gives the dependencies the features of `make test`.
 BUILD_QUICK := cargo build --locked --bin balsa --bin kvctl
 # The simulator. Its planted bugs are off until a test or a flag switches one on. Whole nodes are
 # simulated in the quick build instead, which has compiled their dependencies already.
 SIMULATOR := --locked --release --package balsa-sim --no-default-features --features planted-bugs
 # The only other configuration that .ci/run builds. It shares its dependencies with the quick build.
-EXTENDED := --locked --features balsa-node/rocksdb,balsa-raft/rocksdb-example,balsa-sim/planted-bugs
+EXTENDED := --locked --features balsa-node/rocksdb,balsa-node/jemalloc,balsa-raft/rocksdb-example,balsa-sim/planted-bugs
 # All code, for clippy and rustdoc.
-EVERYTHING := $(EXTENDED),balsa-node/s3,balsa-cli/s3,balsa-raft-core/serde
+EVERYTHING := $(EXTENDED),balsa-node/production,balsa-cli/production,balsa-raft-core/serde
 
 # A first build is faster this way. Cargo by itself builds incrementally, and so does
 # `make test CARGO_INCREMENTAL=1`, which reuses those builds.
@@ -54,10 +54,13 @@ ifneq ($(shell command -v ccache),)
 export CXX := ccache g++
 endif
 
-.PHONY: simulator announce quick-rocksdb
+.PHONY: simulator viewer announce quick-rocksdb
 
-# Its pages need the console's viewer.
-simulator: console
+# The viewer that the simulator puts into its pages. The simulations run without it.
+viewer:
+	@scripts/console viewer || echo "Continuing without the viewer: the simulator cannot write pages." >&2
+
+simulator: viewer
 	cargo build $(SIMULATOR)
 
 announce:

@@ -5,15 +5,15 @@
 ON_ROCKSDB := basics:: compaction:: crashes:: durability:: linearizable:: live_copies:: lost_tails:: \
 	offline:: reads:: revision_bump:: wal_dir::
 
-.PHONY: deps console test-extras extended test-extended test-console test-docs test-full fmt-check clippy deny
+.PHONY: deps check-console test-extras extended test-extended test-console test-docs test-full fmt-check clippy deny
 
 # Install the system packages for the full build with apt, or list them when not root.
 deps:
 	@scripts/deps
 
-# Bundle the web console, if Node.js is installed; `make run` and `make build` do this too.
-console:
-	@scripts/console
+# Check that the bundle of the web console, which is checked in, matches its sources.
+check-console:
+	@scripts/console check
 
 # Run the doctests, the tests of the examples and benchmarks, and the checks of the repository.
 test-extras:
@@ -21,7 +21,7 @@ test-extras:
 
 # Build the server with RocksDB and the simulator with its planted bugs. They are copied, since the
 # next quick build replaces them. Compiling their tests in the same command keeps the cores busy.
-extended: quick-rocksdb console
+extended: quick-rocksdb viewer
 	cargo build $(EXTENDED) --bin balsa --bin sim --test embedded --test stores --test planted \
 		--example rocksdb_store --test large_state
 	mkdir -p $(EXTENDED_DIR)
@@ -41,7 +41,7 @@ test-extended: extended
 # Check the web console's sources, and test it in Chromium against the quick build.
 test-console: $(SIM_BUILD)
 	@scripts/deps console
-	@scripts/console --required
+	@scripts/console bundle viewer
 	npm --prefix console run --silent check
 	$(BUILD_QUICK)
 	BALSA_SIM="$(abspath $(SIM))" BALSA_BINARIES="$(abspath $(TARGET_DIR))/debug" npm --prefix console test

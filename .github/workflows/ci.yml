@@ -61,7 +61,7 @@ jobs:
           echo "version=$version" >>"$GITHUB_OUTPUT"
       - uses: ./.github/actions/setup
         with: {toolchain: "${{ steps.msrv.outputs.version }}", packages: true, rocksdb: true}
-      - run: cargo check --locked --workspace --features balsa-node/rocksdb,balsa-node/s3,balsa-cli/s3
+      - run: cargo check --locked --workspace --features balsa-node/production,balsa-cli/production
 
   # `make check` leaves these out, because they need the network.
   advisories:

@@ -63,9 +63,6 @@ jobs:
         run: |
           test "$GITHUB_REF_NAME" = "v$(deploy/package version)"
           deploy/test versions
-      # The image below has no Node.js, so it embeds this bundle.
-      - name: Bundle the web console
-        run: scripts/console --required
       # Build on Debian 12, so that the binaries run with its glibc and all later ones.
       - name: Build the binaries and the packages
         run: |

@@ -1,11 +1,14 @@
-// Bundles the console into crates/console/bundle, from where cargo embeds it, and the viewer
-// for simulated runs into dist/viewer.html.
+// Bundles the console and the viewer for simulated runs.
+//
+//   build.mjs bundle   writes the console to crates/console/bundle, which is checked in
+//   build.mjs check    fails if that bundle is not current
+//   build.mjs viewer   writes the viewer to dist/viewer.html
 
-import { existsSync, mkdirSync, readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
+import { mkdirSync, readFileSync, readdirSync, rmSync, writeFileSync } from "node:fs";
 import { basename, join } from "node:path";
 import { fileURLToPath } from "node:url";
-import { gzipSync } from "node:zlib";
 import { build } from "esbuild";
+import { gzipSync } from "fflate";
 import { kubernetesSchema } from "./kubernetes-schema.mjs";
 
 const root = fileURLToPath(new URL("..", import.meta.url));
@@ -56,21 +59,48 @@ function licenses({ inputs }) {
   return Buffer.from(texts.join(`\n${"-".repeat(80)}\n`));
 }
 
-/** Leaves unchanged files alone, so that cargo does not rebuild the binaries for nothing. */
-function write(files, directory) {
-  const stale = new Set(readdirSync(directory).filter((name) => !name.startsWith(".")));
-  for (const [name, plain] of files) {
-    const isPage = name === "index.html";
-    const [file, content] = isPage ? [name, plain] : [`${name}.gz`, gzipSync(plain, { level: 9 })];
-    const path = join(directory, file);
-    if (!existsSync(path) || !readFileSync(path).equals(content)) writeFileSync(path, content);
-    stale.delete(file);
+/**
+ * The files of the bundle as they are stored. They are the same on every machine, which they would
+ * not be with Node's zlib: its output depends on its version and on the processor.
+ */
+async function storedFiles() {
+  const store = ([name, plain]) =>
+    name === "index.html" ? [name, plain] : [`${name}.gz`, gzipSync(plain, { level: 9, mtime: 0 })];
+  return new Map([...(await bundle())].map(store));
+}
+
+/** The names of the files that are missing in `directory`, differ there, or do not belong there. */
+function outdated(files, directory) {
+  const found = readdirSync(directory).filter((name) => !name.startsWith("."));
+  const isCurrent = (name) =>
+    found.includes(name) &&
+    files.has(name) &&
+    readFileSync(join(directory, name)).equals(files.get(name));
+  return [...new Set([...files.keys(), ...found])].filter((name) => !isCurrent(name));
+}
+
+async function run(command) {
+  const directory = join(root, "../crates/console/bundle");
+  if (command === "bundle") {
+    // Unchanged files are left alone, so that cargo does not rebuild the binaries for nothing.
+    const files = await storedFiles();
+    for (const name of outdated(files, directory)) {
+      if (files.has(name)) writeFileSync(join(directory, name), files.get(name));
+      else rmSync(join(directory, name));
+    }
+  } else if (command === "check") {
+    const names = outdated(await storedFiles(), directory);
+    if (names.length === 0) return;
+    console.error(`crates/console/bundle is not current (${names.join(", ")}): run make console`);
+    process.exitCode = 1;
+  } else if (command === "viewer") {
+    mkdirSync(join(root, "dist"), { recursive: true });
+    writeFileSync(join(root, "dist/viewer.html"), await viewer());
+  } else {
+    throw new Error(`unknown command ${command}`);
   }
-  for (const file of stale) rmSync(join(directory, file));
 }
 
 if (process.argv[1] === fileURLToPath(import.meta.url)) {
-  write(await bundle(), join(root, "../crates/console/bundle"));
-  mkdirSync(join(root, "dist"), { recursive: true });
-  writeFileSync(join(root, "dist/viewer.html"), await viewer());
+  for (const command of process.argv.slice(2)) await run(command);
 }

@@ -1,4 +1,4 @@
-//! Lists the files in `bundle`, for embedding. There are none unless `make console` has built them.
+//! Lists the compressed files in `bundle`, for embedding. `make console` generates them.
 
 use std::error::Error;
 use std::fmt::Write as _;
@@ -11,8 +11,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         fs::read_dir("bundle")?.flatten().map(|entry| entry.file_name()).collect();
     names.sort();
     let mut list = String::from("&[");
-    for name in names.iter().filter_map(|name| name.to_str()).filter(|name| !name.starts_with('.'))
-    {
+    for name in names.iter().filter_map(|name| name.to_str()).filter(|name| name.ends_with(".gz")) {
         // Not an absolute path, since several checkouts may share a target directory.
         let path = format!(r#"concat!(env!("CARGO_MANIFEST_DIR"), "/bundle/", {name:?})"#);
         write!(list, "({name:?}, include_bytes!({path})),")?;

@@ -1,4 +1,4 @@
-//! Finds the commit that is being built. For the build with RocksDB, also configures the server's
+//! Finds the commit that is being built. For the production server, also configures the
 //! allocator, speeds up RocksDB's checksums, and lets the executables find a prebuilt RocksDB.
 
 use std::fs;
@@ -10,11 +10,12 @@ fn main() {
     let commit = published_commit().or_else(checked_out_commit);
     println!("cargo:rustc-env=BALSA_COMMIT={}", commit.as_deref().unwrap_or("unknown"));
 
+    #[cfg(feature = "jemalloc")]
+    allocator::configure_jemalloc();
     #[cfg(feature = "rocksdb")]
     {
-        full_build::configure_jemalloc();
-        full_build::replace_crc32c();
-        full_build::add_rpath();
+        rocksdb::replace_crc32c();
+        rocksdb::add_rpath();
     }
 }
 
@@ -40,9 +41,16 @@ fn checked_out_commit() -> Option<String> {
     git("rev-parse HEAD")
 }
 
-#[cfg(feature = "rocksdb")]
-mod full_build {
-    use std::path::{Path, PathBuf};
+#[cfg(any(feature = "jemalloc", feature = "rocksdb"))]
+fn link_into_server(source: &Path) {
+    for object in cc::Build::new().file(source).compile_intermediates() {
+        println!("cargo:rustc-link-arg-bins={}", object.display());
+    }
+}
+
+#[cfg(feature = "jemalloc")]
+mod allocator {
+    use std::path::PathBuf;
     use std::{env, fs};
 
     /// The settings of jemalloc, without which a member can exceed its memory limit
@@ -79,8 +87,14 @@ mod full_build {
         fs::write(&source, code).expect("write the settings of jemalloc");
 
         // The linker would skip a library, since jemalloc has a weak definition of the variable.
-        link_into_server(&source);
+        super::link_into_server(&source);
     }
+}
+
+#[cfg(feature = "rocksdb")]
+mod rocksdb {
+    use std::env;
+    use std::path::Path;
 
     /// On Linux on x86-64, makes RocksDB call the function in `crc32c.c`, which says why. This works
     /// for a static and for a shared RocksDB.
@@ -91,15 +105,9 @@ mod full_build {
         let target = |part| env::var(format!("CARGO_CFG_TARGET_{part}")).unwrap_or_default();
         if target("OS") == "linux" && target("ARCH") == "x86_64" {
             println!("cargo:rerun-if-changed=crc32c.c");
-            link_into_server(Path::new("crc32c.c"));
+            super::link_into_server(Path::new("crc32c.c"));
             println!("cargo:rustc-link-arg-bins=-Wl,--defsym={EXTEND}=balsa_crc32c_extend");
             println!("cargo:rustc-link-arg-bins=-Wl,--export-dynamic-symbol={EXTEND}");
-        }
-    }
-
-    fn link_into_server(source: &Path) {
-        for object in cc::Build::new().file(source).compile_intermediates() {
-            println!("cargo:rustc-link-arg-bins={}", object.display());
         }
     }
 

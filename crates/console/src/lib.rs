@@ -1,9 +1,8 @@
 //! The files of Balsa's web console, and their HTTP responses.
 //!
 //! The console is a client of the JSON API, written in TypeScript (`console/` in the repository).
-//! `make console` bundles it, and this crate embeds the bundle. Members and `kvctl console` serve
-//! it under `/console/`. If the crate was built without the bundle, `/console/` shows instructions
-//! for building it.
+//! `make console` generates its bundle, which is checked in, and this crate embeds the bundle.
+//! Members and `kvctl console` serve it under `/console/`.
 //!
 //! ```
 //! use balsa_console::Mode;
@@ -32,11 +31,11 @@ pub enum Mode {
     ReadOnly,
 }
 
-/// The embedded files, as pairs of a file name and the file's contents. Every file except
-/// `index.html` is compressed (`NAME.gz`), and has a content hash in its name.
-type Bundle = &'static [(&'static str, &'static [u8])];
+/// The files that the page loads, as pairs of a file name and the file's contents. Each is
+/// compressed (`NAME.gz`), and all but the licences have a content hash in their names.
+const BUNDLE: &[(&str, &[u8])] = include!(concat!(env!("OUT_DIR"), "/files.rs"));
 
-const BUNDLE: Bundle = include!(concat!(env!("OUT_DIR"), "/files.rs"));
+const PAGE: &str = include_str!("../bundle/index.html");
 
 /// The security headers of every response.
 ///
@@ -55,28 +54,17 @@ const SECURITY_HEADERS: [(HeaderName, &str); 4] = [
     (header::X_FRAME_OPTIONS, "DENY"),
 ];
 
-const NOT_BUILT: &str = "This binary was built without the web console.
-
-To add it, install Node.js 20 or later with npm, and build again with `make run` or `make build`.
-`kvctl console` also serves the console, if kvctl was built with it.
-";
-
-/// Whether this build includes the console.
-pub fn is_built() -> bool {
-    !BUNDLE.is_empty()
-}
-
 /// Responds to a request for [`PATH`] or a path below it. A request for `/` is redirected to the
 /// console.
 pub fn respond(method: &Method, path: &str, mode: Mode) -> Response<Bytes> {
-    let mut response = respond_from(BUNDLE, method, path, mode);
+    let mut response = route(method, path, mode);
     let headers = SECURITY_HEADERS.map(|(name, value)| (name, HeaderValue::from_static(value)));
     response.headers_mut().extend(headers);
     response
 }
 
-fn respond_from(bundle: Bundle, method: &Method, path: &str, mode: Mode) -> Response<Bytes> {
-    let file = |name: &str| bundle.iter().find(|file| file.0 == name).map(|file| file.1);
+fn route(method: &Method, path: &str, mode: Mode) -> Response<Bytes> {
+    let file = |name: &str| BUNDLE.iter().find(|file| file.0 == name).map(|file| file.1);
     let head = Response::builder();
     let text = |status, text: &'static str| {
         let head = Response::builder().status(status);
@@ -89,15 +77,12 @@ fn respond_from(bundle: Bundle, method: &Method, path: &str, mode: Mode) -> Resp
         }
         // All URLs are relative, so that a reverse proxy may add a prefix.
         None => head.status(StatusCode::FOUND).header(header::LOCATION, "console/").body("".into()),
-        Some("") => match file("index.html") {
-            None => text(StatusCode::NOT_IMPLEMENTED, NOT_BUILT),
-            Some(page) => {
-                let mode = if mode == Mode::ReadOnly { "read-only" } else { "read-write" };
-                head.header(header::CONTENT_TYPE, "text/html; charset=utf-8")
-                    .header(header::CACHE_CONTROL, "no-cache")
-                    .body(String::from_utf8_lossy(page).replace("{{mode}}", mode).into())
-            }
-        },
+        Some("") => {
+            let mode = if mode == Mode::ReadOnly { "read-only" } else { "read-write" };
+            head.header(header::CONTENT_TYPE, "text/html; charset=utf-8")
+                .header(header::CACHE_CONTROL, "no-cache")
+                .body(PAGE.replace("{{mode}}", mode).into())
+        }
         Some(name) => match file(&format!("{name}.gz")) {
             None => text(StatusCode::NOT_FOUND, "404 page not found\n"),
             // Every browser accepts gzip.
@@ -125,27 +110,25 @@ fn content_type(name: &str) -> &'static str {
 mod tests {
     use super::*;
 
-    const FILES: Bundle = &[("index.html", b"<body data-mode={{mode}}>"), ("a-1.js.gz", b"zip")];
-
-    fn get(bundle: Bundle, path: &str) -> Response<Bytes> {
-        respond_from(bundle, &Method::GET, path, Mode::ReadOnly)
+    fn get(path: &str) -> Response<Bytes> {
+        respond(&Method::GET, path, Mode::ReadOnly)
     }
 
     #[test]
-    fn the_page_has_the_mode_and_other_files_are_compressed() {
-        assert_eq!(get(FILES, "/console/").body(), "<body data-mode=read-only>");
-        let script = get(FILES, "/console/a-1.js");
-        assert_eq!(script.body(), "zip");
-        assert_eq!(script.headers()[header::CONTENT_ENCODING], "gzip");
-        for path in ["/console/index.html", "/console/a-1.js.gz", "/console/../a-1.js"] {
-            assert_eq!(get(FILES, path).status(), StatusCode::NOT_FOUND, "{path}");
+    fn the_page_has_the_mode_and_its_files_are_compressed() {
+        let page = String::from_utf8(get("/console/").body().to_vec()).unwrap();
+        assert!(page.contains("read-only") && !page.contains("{{"), "{page}");
+
+        for extension in [".js", ".css", ".svg"] {
+            let name = page.split('"').find(|word| word.ends_with(extension)).expect(extension);
+            let file = get(&format!("/console/{name}"));
+            assert!(file.body().starts_with(b"\x1f\x8b"), "{name}");
+            assert_eq!(file.headers()[header::CONTENT_ENCODING], "gzip");
+
+            for path in [format!("/console/{name}.gz"), format!("/console/../{name}")] {
+                assert_eq!(get(&path).status(), StatusCode::NOT_FOUND, "{path}");
+            }
         }
-    }
-
-    #[test]
-    fn without_a_bundle_the_page_says_how_to_build_it() {
-        let response = get(&[], "/console/");
-        assert_eq!(response.status(), StatusCode::NOT_IMPLEMENTED);
-        assert!(String::from_utf8_lossy(response.body()).contains("install Node.js"));
+        assert_eq!(get("/console/index.html").status(), StatusCode::NOT_FOUND);
     }
 }

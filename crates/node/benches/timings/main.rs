@@ -2,7 +2,7 @@
 //! the limit. They need Linux and an idle machine, so only `make test-long` runs them, one at a time:
 //!
 //! ```text
-//! cargo test --release -p balsa-node --features rocksdb --bench timings -- \
+//! cargo test --release -p balsa-node --features production --bench timings -- \
 //!     --test-threads=1 --nocapture
 //! ```
 

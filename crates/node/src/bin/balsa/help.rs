@@ -3,7 +3,7 @@
 use std::env::consts::{ARCH, OS};
 use std::fmt::Write as _;
 
-use balsa_node::api::{API_VERSION, BALSA_VERSION, has_console};
+use balsa_node::api::{API_VERSION, BALSA_VERSION};
 use balsa_node::cluster::FORMAT_VERSION;
 
 use crate::flags::DEV_FLAGS;
@@ -20,10 +20,9 @@ const COMMIT: &str = env!("BALSA_COMMIT");
 
 /// The text of `--version`. Scripts look for the first line.
 pub(crate) fn version() -> String {
-    let console = if has_console() { "included" } else { "missing" };
     format!(
         "etcd Version: {API_VERSION}\nBalsa Version: {BALSA_VERSION}\nGit SHA: {COMMIT}\n\
-         Build: {BUILD}\nWeb Console: {console}\nFormat Version: {FORMAT_VERSION}\nOS/Arch: {OS}/{ARCH}\n"
+         Build: {BUILD}\nFormat Version: {FORMAT_VERSION}\nOS/Arch: {OS}/{ARCH}\n"
     )
 }
 

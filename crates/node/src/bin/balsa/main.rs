@@ -38,18 +38,24 @@ use flags::{DevConfig, FlagError, Invocation};
 use restore::RestoreOptions;
 use serve::{EXIT_FAILURE, EXIT_USAGE};
 
+#[cfg(all(feature = "rocksdb", not(feature = "jemalloc")))]
+compile_error!(
+    "without jemalloc, a server with RocksDB can exceed its memory limit: enable the feature \
+     `production` of balsa-node, or `jemalloc` beside `rocksdb`"
+);
+
 /// The allocator is jemalloc, which also replaces `malloc` for RocksDB. `build.rs` has its
 /// settings.
 ///
 /// glibc and mimalloc keep freed memory with the thread that allocated it. With either of them, a
 /// node uses nearly twice as much memory under mixed loads.
-#[cfg(feature = "rocksdb")]
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// The build without RocksDB uses mimalloc. It compiles much faster than jemalloc, and takes half
 /// the CPU time of the system allocator.
-#[cfg(not(feature = "rocksdb"))]
+#[cfg(not(feature = "jemalloc"))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
@@ -90,7 +96,8 @@ fn main() -> ExitCode {
     if let Some(command) = line.next_if(|word| word == "grpc-proxy" || word == "gateway") {
         let message = format!(
             "{command} is not part of Balsa: run `etcd {command}` from an etcd release, which \
-             works in front of Balsa (docs/operations/clients.md)"
+             works in front of Balsa \
+             (https://github.com/balsa-kv/balsa/blob/main/docs/operations/clients.md)"
         );
         return reject(&message, EXIT_USAGE);
     }

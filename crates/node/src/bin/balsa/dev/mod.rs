@@ -270,11 +270,7 @@ impl LocalCluster {
         }
         let endpoints: Vec<_> =
             self.nodes(State::Serving).map(|node| node.client.to_string()).collect();
-        if balsa_node::api::has_console() {
-            text += &format!("\nOpen the console at http://{}/console, or try:", endpoints[0]);
-        } else {
-            text += "\n`make run` also builds kvctl and, with Node.js, the web console. Try:";
-        }
+        text += &format!("\nOpen the console at http://{}/console, or try:", endpoints[0]);
         text + &format!(
             "\n\n  kvctl --endpoints {} put colour green\n\nCtrl-C stops all nodes.",
             endpoints.join(",")
