@@ -7,6 +7,7 @@ use balsa_kv_statemachine::{
     FIRST_FORMAT, FORMAT_VERSION, FinishedCompaction, KvReader, KvStateMachine, MemberAttributes,
     Reply,
 };
+use balsa_panics::lock;
 use balsa_raft_runtime::directory::{DataDir, Owner};
 use balsa_raft_runtime::telemetry::MemberSpan;
 use balsa_raft_runtime::{OpenedNode, Settings, StartError, StartReport, StartedNode, StateAccess};
@@ -17,7 +18,7 @@ use crate::background::corruption::{InconsistencyError, find_inconsistency};
 use crate::background::space::{keep_limits, reclaim_space};
 use crate::background::{compact_automatically, publish};
 use crate::bump::PendingBump;
-use crate::client::{Backend, BackendConfig, PublishedMembers};
+use crate::client::{Backend, BackendConfig, Inner, PublishedMembers};
 use crate::peer_service::PeerService;
 use crate::service::{KvConfig, KvService};
 use crate::space::space_needs;
@@ -137,6 +138,7 @@ impl KvService {
         let backend_config = backend_config(started.settings(), &config);
         let (backend, lease_queue) =
             Backend::new(&started.node, reader.clone(), store, backend_config);
+        started.node.runtime.at_end(close_state(Arc::clone(&backend.inner)));
         let node = started.listen(Some(Arc::new(PeerService::new(&backend)))).await?;
         if let Some(Err(error)) = bump.map(PendingBump::finish) {
             drop(backend);
@@ -215,7 +217,8 @@ async fn compare_with_peers(
 }
 
 fn state_access(store: &Arc<dyn StateStore>, reader: &KvReader, config: &KvConfig) -> StateAccess {
-    let measured = Arc::clone(store);
+    // Clients that outlive the node keep the disk monitor, which must not keep the store open.
+    let measured = Arc::downgrade(store);
     let scrubbed = Arc::clone(store);
     let reader = reader.clone();
     StateAccess {
@@ -223,9 +226,18 @@ fn state_access(store: &Arc<dyn StateStore>, reader: &KvReader, config: &KvConfi
             reader: reader.clone(),
             has_root_password: config.root_password.is_some(),
         }),
-        space_needs: Some(Box::new(move || space_needs(&*measured, &reader))),
+        space_needs: Some(Box::new(move || {
+            measured.upgrade().map(|store| space_needs(&*store, &reader)).unwrap_or_default()
+        })),
         files: Box::new(move || scrubbed.checksummed_files()),
     }
+}
+
+/// Takes the store away from the clients that outlive their node, so that another node can open it.
+async fn close_state(node: Arc<Inner>) {
+    node.reader.close();
+    let empty = MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES);
+    *lock(&node.store) = Arc::new(empty.expect("a new store in memory opens"));
 }
 
 fn backend_config(settings: &Settings, config: &KvConfig) -> BackendConfig {

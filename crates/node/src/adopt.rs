@@ -80,7 +80,8 @@ impl NodeBuilder {
             rejected(format!(
                 "it cannot be adopted, because {why}. Balsa and etcd cannot be members of one \
                  cluster. Stop all members, and restore each from the same snapshot or with \
-                 {convert} (docs/migration.md)"
+                 {convert} \
+                 (https://github.com/balsa-kv/balsa/blob/main/docs/migration.md)"
             ))
         })?;
 

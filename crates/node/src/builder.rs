@@ -112,7 +112,9 @@ impl NodeStartError {
             NodeStartError::Replica(error) => error.explain(&names.replica),
             NodeStartError::EtcdData { directory } => format!(
                 "{directory} holds the data of etcd, and the node would begin with an empty store. \
-                 To keep the data, convert it with {} (docs/migration.md). To begin without it, \
+                 To keep the data, convert it with {} \
+                 (https://github.com/balsa-kv/balsa/blob/main/docs/migration.md). \
+                 To begin without it, \
                  name an empty directory with {}",
                 (names.convert_etcd_data)(directory),
                 names.data_dir
@@ -120,7 +122,8 @@ impl NodeStartError {
             NodeStartError::NeedsRocksDb { directory } => format!(
                 "{directory} belongs to a build with RocksDB, and this program was built without \
                  it: use a build with RocksDB, or name another directory with {}. To move the \
-                 data between the builds, restore a backup (docs/install.md)",
+                 data between the builds, restore a backup \
+                 (https://github.com/balsa-kv/balsa/blob/main/docs/install.md)",
                 names.data_dir
             ),
             NodeStartError::Inconsistent(error) => error.to_string(),
@@ -186,8 +189,10 @@ impl NodeSettingNames {
             name: "`NodeBuilder::name`",
             initial_members: "`NodeBuilder::initial_members`",
             advertise_peer: "`NodeBuilder::address`",
+            listen_peer: "`NodeBuilder::address` or `NetworkConfig::listen`",
             join: "`NodeBuilder::join`",
             read_replica: "`NodeBuilder::read_replica`",
+            application: None,
             add_member: |member| {
                 format!("`Cluster::member_add` with {}", member.peer_urls.join(","))
             },
@@ -240,79 +245,13 @@ impl Default for NodeBuilder {
 
 /// The settings that do not depend on the state machine. `balsa-raft` has the same methods.
 impl NodeBuilder {
-    /// The member's name, which must be unique in its cluster; `default` by default.
-    pub fn name(mut self, name: impl Into<String>) -> Self {
-        self.settings.name = name.into();
-        self
-    }
+    balsa_raft_runtime::builder_methods!();
 
-    /// The directory for all data; `default.balsa` by default. It is created if it does not exist,
-    /// and only one node at a time can use it.
-    pub fn data_dir(mut self, data_dir: impl Into<DataDir>) -> Self {
-        self.settings.data_dir = data_dir.into();
-        self
-    }
-
-    /// The address at which the other members reach this node, such as `10.0.0.1:2380`. The node
-    /// also listens there, unless [`NetworkConfig`] has other listen addresses.
-    ///
-    /// If the data directory is empty and neither [`join`](Self::join) nor
-    /// [`initial_members`](Self::initial_members) is set, the node bootstraps a cluster that others
-    /// can join. A node that is its cluster's only voter may change its address at any start.
-    pub fn address(mut self, address: impl Display) -> Self {
-        self.settings.listens_at_own_urls = true;
-        self.cluster(|cluster| cluster.addresses = vec![address.to_string()])
-    }
-
-    /// Lists the [members of a new cluster](ClusterConfig::initial_members), each with its name and
-    /// its address.
-    pub fn initial_members(
-        self,
-        members: impl IntoIterator<Item = (impl Into<String>, impl Display)>,
-    ) -> Self {
-        let members = members.into_iter().map(|(name, url)| InitialMember::new(name, [url]));
-        self.cluster(|cluster| cluster.initial_members.extend(members))
-    }
-
-    /// [Joins](ClusterConfig::join) the cluster that has a member at one of these addresses.
-    pub fn join(self, addresses: impl IntoIterator<Item = impl Display>) -> Self {
-        let addresses = addresses.into_iter().map(|address| address.to_string());
-        self.cluster(|cluster| cluster.join.extend(addresses))
-    }
-
-    /// [Joins](Self::join) as a [read replica](ClusterConfig::read_replica), which serves clients but
-    /// never votes.
-    pub fn read_replica(self) -> Self {
-        self.cluster(|cluster| cluster.read_replica = true)
-    }
-
-    /// Changes the settings for bootstrapping, joining or recovering a cluster.
-    pub fn cluster(mut self, change: impl FnOnce(&mut ClusterConfig)) -> Self {
-        self.settings.cluster.change(change);
-        self
-    }
-
-    /// Changes the timing or the limits of the protocol.
-    pub fn raft(mut self, change: impl FnOnce(&mut RaftConfig)) -> Self {
-        change(&mut self.settings.raft);
-        self
-    }
-
-    /// Changes the stores of the log and the snapshots, or the disk reserve.
-    pub fn storage(mut self, change: impl FnOnce(&mut StorageConfig)) -> Self {
-        change(&mut self.settings.storage);
-        self
-    }
-
-    /// Changes the listen addresses, TLS or the whole transport between members.
-    pub fn network(mut self, change: impl FnOnce(&mut NetworkConfig)) -> Self {
-        change(&mut self.settings.network);
-        self
-    }
-
-    /// Sets an observer, a token that cancels the start, or a simulated environment.
-    pub fn runtime(mut self, change: impl FnOnce(&mut RuntimeConfig)) -> Self {
-        change(&mut self.settings.runtime);
+    /// Treats addresses as etcd's server does, for the `balsa` binary: the node listens only where
+    /// [`NetworkConfig`] says, and keeps its recorded address if it advertises another one.
+    #[doc(hidden)]
+    pub fn with_etcd_addressing(mut self) -> NodeBuilder {
+        self.settings.listens_at_own_urls = false;
         self
     }
 }

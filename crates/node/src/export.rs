@@ -91,7 +91,6 @@ pub enum ExportError {
         /// The path of the backup.
         path: PathBuf,
         /// The reason.
-        #[source]
         error: io::Error,
     },
 }

@@ -23,8 +23,12 @@ use balsa_raft_runtime::NodeError;
 /// Dropping a node stops it immediately, as in a crash; no acknowledged write is lost.
 /// [`Node::stop`] first transfers leadership and makes the state durable.
 ///
-/// The data directory is released once the node has stopped and all its clients are dropped. The
-/// process should not exit before then.
+/// A new node can be started on the same directory right after this one was stopped or dropped. The
+/// clients of this node may still exist then, and their calls fail with
+/// [`Error::Stopped`](crate::Error::Stopped). Only an unfinished [`Backup`](crate::backup::Backup)
+/// keeps a state in RocksDB open, so drop that first.
+///
+/// A dropped node closes its files in the background. Before the process exits, call [`Node::stop`].
 pub struct Node(pub(crate) KvService);
 
 impl fmt::Debug for Node {

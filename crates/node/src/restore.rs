@@ -91,8 +91,8 @@ pub enum RestoreError {
         why: String,
     },
     /// A setting is invalid, or the data directory cannot be used.
-    #[error(transparent)]
-    Node(#[from] StartError),
+    #[error("{}", .0.explain(&NodeSettingNames::LIBRARY.replica))]
+    Node(StartError),
 }
 
 impl RestoreError {
@@ -102,6 +102,12 @@ impl RestoreError {
             RestoreError::Node(error) => error.explain(&names.replica),
             error => error.to_string(),
         }
+    }
+}
+
+impl From<StartError> for RestoreError {
+    fn from(error: StartError) -> RestoreError {
+        RestoreError::Node(error)
     }
 }
 

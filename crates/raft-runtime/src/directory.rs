@@ -189,6 +189,13 @@ impl DataDir {
         self.files.real_path("")
     }
 
+    /// Whether both are the same directory, however their paths are spelled.
+    pub(crate) fn is_same(&self, other: &DataDir) -> bool {
+        let resolve = |data_dir: &DataDir| data_dir.path()?.canonicalize().ok();
+        Arc::ptr_eq(&self.files, &other.files)
+            || resolve(self).is_some_and(|path| Some(path) == resolve(other))
+    }
+
     /// Formats the directory's name for log and error messages.
     pub fn display(&self) -> impl fmt::Display + use<> {
         self.files.describe("")

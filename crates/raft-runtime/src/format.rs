@@ -15,11 +15,12 @@ use crate::membership::short_hash;
 const OLDER: &str = "its data is in an older format, from before release 0.1.0, which this \
     version cannot read. Nothing was changed. To migrate, start the cluster with the old program, \
     take a backup with it, and restore that backup with this version into new directories \
-    (docs/upgrades.md#data-from-before-the-first-release)";
+    (https://github.com/balsa-kv/balsa/blob/main/docs/upgrades.md#data-from-before-the-first-release)";
 
 const UNKNOWN: &str = "its data is intact, but in a format that this version cannot read. Nothing \
     was changed. Run the version that wrote it, or take a backup with that version and restore it \
-    with this one (docs/upgrades.md)";
+    with this one \
+    (https://github.com/balsa-kv/balsa/blob/main/docs/upgrades.md)";
 
 impl DataDir {
     /// Fails if the directory was written in a format that this version cannot read. Call this

@@ -25,6 +25,7 @@
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod builder;
 pub mod config;
 mod credential;
 mod damage;
@@ -57,7 +58,7 @@ pub use damage::ReplacementOutcome;
 pub use directory::DataDir;
 pub use error::{
     AdmissionError, ConfigError, ForceError, JoinError, MemberMismatch, NodeError, Restart, Rival,
-    StartError,
+    StartError, with_causes,
 };
 pub use health::{Cause, ClusterHealth, Condition, Diagnosis};
 #[cfg(feature = "planted-bugs")]

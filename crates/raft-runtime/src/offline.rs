@@ -94,12 +94,12 @@ pub enum ReplayError {
     },
     /// Applying an entry would need a part of the state that is damaged. All earlier entries can be
     /// applied.
-    #[error("cannot apply entry {index}: {}", source.without_advice())]
+    #[error("cannot apply entry {index}: {}", r#source.without_advice())]
     NeedsDamagedData {
         /// The index of the entry.
         index: Index,
         /// The damage.
-        source: StorageError,
+        r#source: StorageError,
     },
     /// The directory cannot be read, or the new state cannot be written.
     #[error(transparent)]

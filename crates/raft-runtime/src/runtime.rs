@@ -4,19 +4,29 @@
 
 use std::fmt;
 use std::io;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use balsa_panics::lock;
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
-use crate::environment::{Environment, Executor, STACK_BYTES, TaskGroup};
+use crate::directory::DataDir;
+use crate::environment::{BoxFuture, Environment, Executor, STACK_BYTES, TaskGroup};
 use crate::error::StartError;
 use crate::telemetry::MemberSpan;
 
 /// How long [`OwnedRuntime::end`] waits for threads that are busy.
 const END_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a start waits for an earlier node of this process to release the data directory.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The data directories of this process's nodes whose threads are ending. Each token is cancelled
+/// when its node has released the directory.
+static ENDING: Mutex<Vec<(DataDir, CancellationToken)>> = Mutex::new(Vec::new());
 
 /// A tokio runtime that is owned by one part of a node.
 ///
@@ -40,20 +50,12 @@ impl OwnedRuntime {
     ///
     /// Call this before the process exits. Exiting while a thread is still closing a database
     /// aborts the process.
-    pub async fn end(mut self) {
+    pub async fn end(self) {
         let (sender, ended) = oneshot::channel::<()>();
         let member = MemberSpan::current();
         let wait = move || {
             let _member = member.enter();
-            if let Some(runtime) = self.0.take() {
-                let start = Instant::now();
-                runtime.shutdown_timeout(END_TIMEOUT);
-                if start.elapsed() >= END_TIMEOUT {
-                    tracing::warn!(
-                        "abandoning a thread that is still blocked after {END_TIMEOUT:?}"
-                    );
-                }
-            }
+            self.join();
             drop(sender);
         };
         match thread::Builder::new().name("balsa-retire".to_owned()).spawn(wait) {
@@ -62,6 +64,17 @@ impl OwnedRuntime {
                 let _ = ended.await;
             }
             Err(error) => tracing::warn!(%error, "cannot spawn a thread to wait for the runtime"),
+        }
+    }
+
+    /// Like [`OwnedRuntime::end`], but blocks.
+    fn join(mut self) {
+        if let Some(runtime) = self.0.take() {
+            let start = Instant::now();
+            runtime.shutdown_timeout(END_TIMEOUT);
+            if start.elapsed() >= END_TIMEOUT {
+                tracing::warn!("abandoning a thread that is still blocked after {END_TIMEOUT:?}");
+            }
         }
     }
 }
@@ -109,19 +122,64 @@ impl fmt::Debug for NodeRuntime {
 }
 
 enum Owned {
-    Runtimes(EndTimersOnDrop, Box<[OwnedRuntime; 2]>),
+    Threads(Threads),
     Tasks(CancelOnDrop),
 }
 
-/// A guard that marks an executor as shut down when it is dropped.
-///
-/// The guard must be dropped before the executor's runtime. Callers on other runtimes may still be
-/// polling the executor's timers, and polling a timer panics once its runtime has shut down.
-struct EndTimersOnDrop(Executor);
+/// The runtimes of a real node. A drop must not block, so dropping this leaves it to another thread
+/// to wait for their end.
+struct Threads {
+    net: Executor,
+    runtimes: Vec<OwnedRuntime>,
+    data_dir: DataDir,
+    /// What is left to do once the runtimes have ended, in this order. The mutex makes them `Sync`.
+    last_steps: Mutex<Vec<BoxFuture<()>>>,
+    /// Cancelled after the last step.
+    released: CancellationToken,
+}
 
-impl Drop for EndTimersOnDrop {
+impl Drop for Threads {
     fn drop(&mut self) {
-        *self.0.is_shut_down.write().unwrap_or_else(balsa_panics::recover) = true;
+        // Callers on other runtimes may still be polling the executor's timers, and polling a timer
+        // panics once its runtime has shut down.
+        *self.net.is_shut_down.write().unwrap_or_else(balsa_panics::recover) = true;
+
+        lock(&ENDING).push((self.data_dir.clone(), self.released.clone()));
+        let release = ReleaseOnDrop(self.released.clone());
+        let runtimes = std::mem::take(&mut self.runtimes);
+        let last_steps = std::mem::take(&mut *lock(&self.last_steps));
+        let finish = move || {
+            let _release = release;
+            // In parallel, so that a blocked name lookup does not keep the reads running.
+            thread::scope(|scope| {
+                for runtime in runtimes {
+                    let thread = thread::Builder::new().name("balsa-retire".to_owned());
+                    // If there is no thread, the runtime is dropped, and ends in the background.
+                    drop(thread.spawn_scoped(scope, || runtime.join()));
+                }
+            });
+            match Builder::new_current_thread().build() {
+                Ok(runtime) => last_steps.into_iter().for_each(|step| runtime.block_on(step)),
+                Err(error) => tracing::warn!(%error, "cannot wait for the node's workers"),
+            }
+        };
+
+        // The last step may close a database.
+        let thread = thread::Builder::new().name("balsa-retire".to_owned()).stack_size(STACK_BYTES);
+        if let Err(error) = thread.spawn(finish) {
+            tracing::warn!(%error, "cannot spawn a thread to wait for the runtime");
+        }
+    }
+}
+
+/// Removes a node from [`ENDING`], and wakes those that wait for it.
+struct ReleaseOnDrop(CancellationToken);
+
+impl Drop for ReleaseOnDrop {
+    fn drop(&mut self) {
+        let mut ending = lock(&ENDING);
+        self.0.cancel();
+        ending.retain(|(_, released)| !released.is_cancelled());
     }
 }
 
@@ -134,7 +192,10 @@ impl Drop for CancelOnDrop {
 }
 
 impl NodeRuntime {
-    pub(crate) fn new(environment: &Environment) -> Result<NodeRuntime, StartError> {
+    pub(crate) fn new(
+        environment: &Environment,
+        data_dir: &DataDir,
+    ) -> Result<NodeRuntime, StartError> {
         if let Some((group, executor)) = environment.task_group() {
             return Ok(NodeRuntime {
                 net: executor.clone(),
@@ -161,11 +222,47 @@ impl NodeRuntime {
             let failed = |error| StartError::System { what: "cannot start threads", error };
             runtime.map(OwnedRuntime::new).map_err(failed)
         };
-        let runtimes = Box::new([own(net)?, own(read_threads)?]);
+        let runtimes = [own(net)?, own(read_threads)?];
         let [net, read_threads] =
             runtimes.each_ref().map(|runtime| Executor::from(runtime.handle().clone()));
-        let owned = Owned::Runtimes(EndTimersOnDrop(net.clone()), runtimes);
-        Ok(NodeRuntime { net, read_threads, owned })
+        let threads = Threads {
+            net: net.clone(),
+            runtimes: runtimes.into(),
+            data_dir: data_dir.clone(),
+            last_steps: Mutex::default(),
+            released: CancellationToken::new(),
+        };
+        Ok(NodeRuntime { net, read_threads, owned: Owned::Threads(threads) })
+    }
+
+    /// Waits until the nodes that this process has dropped have released this node's data directory
+    /// and their ports. If one hangs, this gives up, and the start finds the directory locked.
+    pub(crate) async fn wait_for_dropped_nodes(&self) {
+        let Owned::Threads(Threads { data_dir, .. }) = &self.owned else { return };
+        let ending = lock(&ENDING).clone();
+        let released = async {
+            for (other, released) in ending {
+                if other.is_same(data_dir) {
+                    released.cancelled().await;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            () = released => {}
+            () = self.net.sleep(RELEASE_TIMEOUT) => {}
+        }
+    }
+
+    /// Runs `step` after the tasks have ended and the earlier steps are done, whether the node is
+    /// stopped or dropped. The data directory counts as released after the last step.
+    ///
+    /// `step` may block, and cannot use timers or sockets. A simulated node skips it, since its
+    /// files are released when its process ends.
+    pub fn at_end(&self, step: impl Future<Output = ()> + Send + 'static) {
+        if let Owned::Threads(threads) = &self.owned {
+            lock(&threads.last_steps).push(Box::pin(step));
+        }
     }
 
     /// The runtime for tasks.
@@ -181,10 +278,10 @@ impl NodeRuntime {
     /// Cancels all tasks and waits for the threads.
     pub async fn end(self) {
         match self.owned {
-            Owned::Runtimes(timers, runtimes) => {
-                drop(timers);
-                let [net, read_threads] = *runtimes;
-                tokio::join!(net.end(), read_threads.end());
+            Owned::Threads(threads) => {
+                let released = threads.released.clone();
+                drop(threads);
+                released.cancelled().await;
             }
             Owned::Tasks(tasks) => tasks.0.end().await,
         }
@@ -225,7 +322,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_read_finds_a_thread_while_hosts_are_looked_up() {
-        let runtime = NodeRuntime::new(&Environment::default()).expect("threads can be started");
+        let runtime = NodeRuntime::new(&Environment::default(), &DataDir::in_memory())
+            .expect("threads can be started");
         // These simulate lookups. They end only when the read runs.
         let end = Arc::new(Barrier::new(READ_THREADS + 1));
         for _ in 0..READ_THREADS {
@@ -240,7 +338,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_caller_that_sleeps_on_a_runtime_outlives_it() {
-        let runtime = NodeRuntime::new(&Environment::default()).unwrap();
+        let runtime = NodeRuntime::new(&Environment::default(), &DataDir::in_memory()).unwrap();
         let sleep = runtime.handle().sleep(Duration::from_secs(3600));
         tokio::join!(sleep, runtime.end());
     }

@@ -65,7 +65,7 @@ pub struct Settings {
     /// The secret with which the node joins a cluster that demands one.
     pub credential: Option<Arc<dyn JoinCredential>>,
     /// Whether the node listens at its own address even if it has no peers yet, so that others can
-    /// join it.
+    /// join it; true by default. A server with etcd's flags turns this off.
     pub listens_at_own_urls: bool,
     /// How long a write, a read or a membership change may take, including retries.
     pub request_timeout: Duration,
@@ -101,6 +101,7 @@ pub struct SettingNames {
     pub cluster_token: &'static str,
     pub initial_members: &'static str,
     pub advertise_peer: &'static str,
+    pub listen_peer: &'static str,
     pub join: &'static str,
     pub read_replica: &'static str,
     pub relocate: &'static str,
@@ -109,6 +110,8 @@ pub struct SettingNames {
     pub force_from_epoch: &'static str,
     pub peer_tls: &'static str,
     pub catch_up_log_bytes: &'static str,
+    /// `None` if the application's name cannot be set.
+    pub application: Option<&'static str>,
     /// Takes the path of a data directory, and returns the instructions for
     /// [approving a restore](DataDir::approve_restore) into it.
     pub approve_restore: fn(&str) -> String,
@@ -128,6 +131,7 @@ impl SettingNames {
         cluster_token: "`ClusterConfig::token`",
         initial_members: "`Builder::initial_members`",
         advertise_peer: "`Builder::address`",
+        listen_peer: "`Builder::address` or `NetworkConfig::listen`",
         join: "`Builder::join`",
         read_replica: "`Builder::read_replica`",
         relocate: "`ClusterConfig::relocate`",
@@ -136,6 +140,7 @@ impl SettingNames {
         force_from_epoch: "`ClusterConfig::force_from_epoch`",
         peer_tls: "`NetworkConfig::grpc.tls`",
         catch_up_log_bytes: "`RaftConfig::limits.catch_up_bytes`",
+        application: Some("`Builder::application`"),
         approve_restore: |directory| {
             format!(
                 "create the file {directory}/{MEMBER}/{APPROVAL}, or call `DataDir::approve_restore`"
@@ -162,7 +167,7 @@ impl Default for Settings {
             known_versions: 1..=1,
             initial_state: None,
             credential: None,
-            listens_at_own_urls: false,
+            listens_at_own_urls: true,
             request_timeout: Settings::default_request_timeout(&RaftConfig::default()),
             names: &SettingNames::BUILDER_METHODS,
             default_listen: Vec::new(),
@@ -198,7 +203,8 @@ impl Settings {
             self.complete_own_address();
         }
         Box::pin(async {
-            let runtime = NodeRuntime::new(&self.runtime.environment)?;
+            let runtime = NodeRuntime::new(&self.runtime.environment, &self.data_dir)?;
+            runtime.wait_for_dropped_nodes().await;
             start::open(self, runtime).await
         })
     }

@@ -2,6 +2,7 @@
 
 mod cluster;
 mod guards;
+mod guest;
 // These tests read `/proc`.
 #[cfg(target_os = "linux")]
 mod leaks;

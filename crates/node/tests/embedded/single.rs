@@ -183,12 +183,6 @@ async fn a_directory_in_use_and_invalid_settings_are_rejected() {
                 .initial_members([("b", "http://a:1")]),
             "the same peer URLs",
         ),
-        (
-            other()
-                .initial_members([("default", "http://a:1")])
-                .initial_members([("b", "http://b:1")]),
-            "needs a peer listen address",
-        ),
     ] {
         let error = builder.start().await.expect_err(why).to_string();
         assert!(error.contains(why), "{error}");

@@ -142,7 +142,8 @@ async fn the_guide_recovers_a_cluster_that_an_entry_keeps_from_starting() {
         let log = cluster.log(node);
         let error = log.lines().last().expect("the member logs an error");
         let anchor = SECTION.to_lowercase().replace(' ', "-");
-        let remedy = format!("up to index {before} (docs/operations/lost-quorum.md#{anchor})");
+        let page = "https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md";
+        let remedy = format!("up to index {before} ({page}#{anchor})");
         assert!(
             error.contains(&format!("log entry {index}@")) && error.contains(&remedy),
             "{error}"

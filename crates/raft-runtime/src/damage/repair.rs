@@ -19,7 +19,8 @@ use crate::replica::Admission;
 use crate::space::SpaceMonitor;
 use crate::workers::WorkerHandle;
 
-const REMEDY: &str = "keep its data, and see docs/operations/disk-failures.md#damaged-data";
+const REMEDY: &str = "keep its data, and see \
+    https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#damaged-data";
 
 /// Repairs all damage that the monitor finds.
 pub(crate) struct Repairer<R> {

@@ -100,7 +100,8 @@ impl Settings {
             }
             let found_at = monitor.found_at();
 
-            let runtime = NodeRuntime::new(&self.runtime.environment)?;
+            let runtime = NodeRuntime::new(&self.runtime.environment, &self.data_dir)?;
+            runtime.wait_for_dropped_nodes().await;
             runtime.blocking(move || monitor.save()).await?;
             let data_dir = self.data_dir.clone();
             let recorded =

@@ -1,8 +1,12 @@
 //! Why a node fails to start, and why it ends.
+//!
+//! The message of an error includes its causes, so that a log line needs only `Display`. Therefore
+//! `source()` does not return them, or a report of the whole chain would print them twice.
 
 mod refusals;
 mod restart;
 
+use std::error::Error;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -21,7 +25,7 @@ pub use restart::Restart;
 /// The names by which the `Display` messages of the errors refer to settings.
 const NAMES: &SettingNames = &SettingNames::BUILDER_METHODS;
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
+type BoxError = Box<dyn Error + Send + Sync>;
 
 /// Why a node failed to start.
 ///
@@ -40,22 +44,22 @@ pub enum StartError {
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The function that opens the state machine has failed.
-    #[error("cannot open the state machine: {0}")]
-    StateMachine(#[source] BoxError),
+    #[error("cannot open the state machine: {}", with_causes(&**.0))]
+    StateMachine(BoxError),
     /// The backup that was passed to `Builder::restore_from` cannot be restored.
-    #[error("cannot restore {}: {source}", path.display())]
+    #[error("cannot restore {}: {}", path.display(), with_causes(&**r#source))]
     Backup {
         /// The file.
         path: PathBuf,
         /// What is wrong with the backup.
-        source: BoxError,
+        r#source: BoxError,
     },
     /// Raft cannot be started from the data on the disk.
     #[error(transparent)]
     Open(#[from] OpenError),
     /// The node cannot listen for peers at an address.
-    #[error(transparent)]
-    Listen(#[from] ListenError),
+    #[error("{}", self.explain(NAMES))]
+    Listen(ListenError),
     /// This member has run before with a different data directory. It must not run with a new one,
     /// because it would forget its votes and acknowledged entries (docs/rules.md, rule 13).
     #[error(
@@ -63,8 +67,12 @@ pub enum StartError {
          as member {responder:x} reports, but {directory} is a new one. If its volume is only \
          unmounted, restore the old directory by mounting it. If the data is lost and the other \
          members have a quorum, let this node join as a replacement, or remove the member and add \
-         it again (docs/operations/members.md#replace-a-member). If they have no quorum, recover \
-         from their data (docs/operations/lost-quorum.md). If you are restoring a backup, first \
+         it again \
+         (https://github.com/balsa-kv/balsa/blob/main/docs/operations/members.md#replace-a-member). \
+         If they have no quorum, recover \
+         from their data \
+         (https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md). \
+         If you are restoring a backup, first \
          stop all members of the old cluster"
     )]
     DataDirectoryLost {
@@ -121,7 +129,7 @@ pub enum StartError {
     Cancelled,
     /// The node ended before it had replayed its log.
     #[error("the node ended while it replayed its log: {0}")]
-    Ended(#[source] NodeError),
+    Ended(NodeError),
     /// [`force_new_cluster`](crate::config::ClusterConfig::force_new_cluster) was rejected.
     #[error("{}", .0.explain(NAMES))]
     NotForced(ForceError),
@@ -131,7 +139,6 @@ pub enum StartError {
         /// What failed.
         what: &'static str,
         /// The error of the operating system.
-        #[source]
         error: io::Error,
     },
 }
@@ -179,6 +186,7 @@ impl StartError {
     pub fn explain(&self, names: &SettingNames) -> String {
         match self {
             StartError::Config(error) => error.explain(names),
+            StartError::Listen(error) => format!("{error}; check {}", names.listen_peer),
             StartError::Join(error) => error.explain(names),
             StartError::NotAdmitted(error) => error.explain(names),
             StartError::NotForced(error) => error.explain(names),
@@ -197,6 +205,12 @@ impl StartError {
 impl From<ConfigError> for StartError {
     fn from(error: ConfigError) -> StartError {
         StartError::Config(error)
+    }
+}
+
+impl From<ListenError> for StartError {
+    fn from(error: ListenError) -> StartError {
+        StartError::Listen(error)
     }
 }
 
@@ -282,4 +296,16 @@ impl NodeError {
             error => error.to_string(),
         }
     }
+}
+
+/// Formats a user's error together with those of its causes that its message leaves out.
+pub fn with_causes(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |&cause| cause.source()) {
+        let cause = cause.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    text
 }

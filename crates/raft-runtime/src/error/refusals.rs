@@ -206,7 +206,9 @@ impl ConfigError {
             Self::ControlCharacter { name } => {
                 format!("member {name:?}: name and URLs must not contain control characters")
             }
-            Self::NoPeerUrl { name } => format!("member {name:?} has no peer URL"),
+            Self::NoPeerUrl { name } => {
+                format!("member {name:?} has no peer URL: check {initial_members}")
+            }
             Self::NotAnInitialMember { name } => {
                 format!(
                     "{name:?} is not among the members of the initial cluster: check {}",
@@ -214,15 +216,23 @@ impl ConfigError {
                 )
             }
             Self::DuplicateName { name } => {
-                format!("{name:?} appears twice among the members of the initial cluster")
+                format!(
+                    "{name:?} appears twice among the members of the initial cluster: check \
+                 {initial_members}"
+                )
             }
             Self::DuplicatePeerUrls => {
-                "two members of the initial cluster have the same peer URLs".to_owned()
+                format!(
+                    "two members of the initial cluster have the same peer URLs: check \
+                 {initial_members}"
+                )
             }
             Self::NeedsPeerTls { url } => {
                 format!("{url} needs TLS between peers: set {}", names.peer_tls)
             }
-            Self::NoListenAddress => "a node with peers needs a peer listen address".to_owned(),
+            Self::NoListenAddress => {
+                format!("a node with peers needs a peer listen address: set {}", names.listen_peer)
+            }
             Self::OtherAdvertisedAddress { listed, advertised } => format!(
                 "{initial_members} has {} at {}, but {advertise_peer} is {}, which is a different \
                  address",
@@ -230,11 +240,16 @@ impl ConfigError {
                 listed.peer_urls.join(","),
                 advertised.join(",")
             ),
-            Self::OtherApplication { directory, found, expected } => format!(
-                "{directory} holds the data of the application {found:?}, but this is \
-                 {expected:?}: use another data directory. If the program was only renamed, pass \
-                 its old name to `Builder::application`"
-            ),
+            Self::OtherApplication { directory, found, expected } => {
+                let rename = |setting| {
+                    format!(". If the program was only renamed, pass its old name to {setting}")
+                };
+                format!(
+                    "{directory} holds the data of the application {found:?}, but this is \
+                     {expected:?}: use another data directory{}",
+                    names.application.map(rename).unwrap_or_default()
+                )
+            }
             Self::RestoredForOthers { directory, name, members } => {
                 let describe = |member: &InitialMember| {
                     format!("{}={}", member.name, member.peer_urls.join(","))
@@ -263,7 +278,8 @@ impl ConfigError {
                  cluster with this state, delete the rows that it stores for the library"
             ),
             Self::StateNeedsDisk => {
-                "a state machine with files needs a data directory on disk".to_owned()
+                "a state machine with files needs a data directory on disk: set `Builder::data_dir`"
+                    .to_owned()
             }
             Self::Invalid(why) => why.clone(),
         }
@@ -410,6 +426,7 @@ pub(super) fn explain_lost_tail(
         "the log in {directory} ends earlier than it once did, and this is the only member: {lost} \
          from the log, and they may hold acknowledged writes. If the log's disk is an old one or was \
          rolled back, put the current one back. To go on with what the log and the state still \
-         have, start once with {force} (docs/operations/disk-failures.md#a-lost-end-of-the-log)"
+         have, start once with {force} \
+         (https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#a-lost-end-of-the-log)"
     )
 }

@@ -233,7 +233,8 @@ impl Observer for NodeObserver {
                         term = term.0,
                         "this member and a peer know different leaders for one term, so one of them \
                          runs on an older copy of its data. They do not vote for or follow each \
-                         other (docs/operations/members.md#mistakes)"
+                         other \
+                         (https://github.com/balsa-kv/balsa/blob/main/docs/operations/members.md#mistakes)"
                     );
                 }
             }

@@ -19,6 +19,9 @@ const LOG: &str = "member/log";
 /// each may be on a separate file system.
 const STATE_DIRECTORIES: [&str; 2] = ["member/state", "member/snapshots"];
 
+/// With the default reserve, the ballast of a node with little data has this many bytes.
+const MIN_BALLAST_BYTES: u64 = 16 << 20;
+
 /// The log's size limits are never lowered below this many bytes, however small the disk is.
 const MIN_LOG_LIMIT_BYTES: u64 = 1 << 20;
 
@@ -166,8 +169,8 @@ impl Disk {
     fn keep_ballast(&self, report: &SpaceReport) -> io::Result<()> {
         let files = self.data_dir.files();
         let Some(disk) = measure(files, MEMBER)? else { return Ok(()) };
-        let wanted = self.reserve.bytes(disk.total_bytes) / 2;
-        if wanted == 0 || is_nearly_full(disk, self.reserve) {
+        let full = self.reserve.bytes(disk.total_bytes) / 2;
+        if full == 0 || is_nearly_full(disk, self.reserve) {
             return delete_ballast(files, disk);
         }
 
@@ -175,19 +178,41 @@ impl Disk {
             Err(error) if error.kind() == ErrorKind::NotFound => None,
             file => Some(file?.length()?),
         };
+        let wanted = match self.reserve {
+            DiskReserve::Auto if full > MIN_BALLAST_BYTES && held != Some(full) => {
+                let needed = ballast_for(log_bytes(files), report.headroom_bytes);
+                needed.max(held.unwrap_or(0)).min(full)
+            }
+            _ => full,
+        };
         let kept = report.headroom_bytes.saturating_add(report.reserve_bytes.saturating_mul(2));
         let free = report.free_bytes.unwrap_or(0).saturating_add(held.unwrap_or(0));
         if held == Some(wanted) || free < kept.saturating_add(wanted) {
             return Ok(());
         }
 
-        // An existing ballast has the wrong size, because the reserve has changed or an earlier
-        // attempt to create it has failed.
+        // An existing ballast has the wrong size, because the data has grown, the reserve has
+        // changed, or an earlier attempt to create it has failed.
         if held.is_some() {
             remove_ballast(files)?;
         }
         files.create(BALLAST)?.preallocate(wanted)
     }
+}
+
+/// The ballast that a node needs to keep running on a full disk, in bytes: room for its next log
+/// segment, which is at most twice as long as the last one, and for the state's headroom. The result
+/// is rounded up so that it rarely changes.
+fn ballast_for(log_bytes: u64, headroom_bytes: u64) -> u64 {
+    let needed = log_bytes.saturating_add(headroom_bytes).saturating_mul(2);
+    needed.max(MIN_BALLAST_BYTES).checked_next_power_of_two().unwrap_or(u64::MAX)
+}
+
+/// The length of the files in the log's directory, including their preallocated parts.
+fn log_bytes(files: &dyn Files) -> u64 {
+    // A file may be purged while this runs.
+    let length = |name: &String| Some(files.status(&format!("{LOG}/{name}")).ok()??.length);
+    files.list(LOG).unwrap_or_default().iter().filter_map(length).sum()
 }
 
 /// Measures the file system that holds `directory`; `None` if the directory is in memory or does
@@ -284,6 +309,25 @@ mod tests {
             );
             assert_eq!(report.spare_bytes, Some(free - 500.min(free / 2)));
             assert_eq!(report.remaining_bytes(), Some(free.saturating_sub(6000)));
+        }
+    }
+
+    #[test]
+    fn the_default_ballast_grows_with_the_log_and_never_shrinks() {
+        let root = tempfile::tempdir().unwrap();
+        let data_dir = DataDir::from(root.path());
+        std::fs::create_dir_all(root.path().join(LOG)).unwrap();
+        let segment = std::fs::File::create(root.path().join(LOG).join("segment")).unwrap();
+        let total_bytes = measure(data_dir.files(), MEMBER).unwrap().unwrap().total_bytes;
+        let full = DiskReserve::Auto.bytes(total_bytes) / 2;
+
+        let meter = StateMeter::Application(Box::new(SpaceNeeds::default));
+        let mut disk = Disk::new(data_dir, DiskReserve::Auto, meter);
+        for (log_mib, ballast_mib) in [(4, 16), (12, 32), (4, 32), (500, 128)] {
+            segment.set_len(log_mib << 20).unwrap();
+            disk.check(0);
+            let ballast = root.path().join(BALLAST).metadata().unwrap().len();
+            assert_eq!(ballast, full.min(ballast_mib << 20), "a log of {log_mib} MiB");
         }
     }
 

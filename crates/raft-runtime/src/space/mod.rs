@@ -12,7 +12,7 @@
 //!
 //! ```text
 //!   free space
-//!   ─ headroom + 2½ reserves ─  the ballast, a file of half the reserve, is created
+//!   ─ headroom + 2½ reserves ─  the ballast, a file of up to half the reserve, is created
 //!   ─ headroom + 2 reserves ──  above this, the node has room again
 //!   ─ headroom + 1 reserve ───  below this, the node is low on disk
 //!   ─ ¼ reserve ──────────────  the ballast is deleted, so that the node can still run and restart
@@ -60,9 +60,12 @@ pub const MAX_REPORT_DELAY: Duration =
 
 /// How much space a node keeps free on the file systems of its data directory, on top of what its
 /// state needs.
+///
+/// The node occupies half of the reserve with the file `member/ballast`. If other programs fill the
+/// disk, it deletes that file, and can keep running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskReserve {
-    /// 5% of the file system, up to 256 MiB.
+    /// 5% of the file system, up to 256 MiB. The ballast begins at 16 MiB, and grows with the data.
     #[default]
     Auto,
     /// A fixed number of bytes. With 0, writes are never rejected for lack of space, and the node

@@ -163,6 +163,8 @@ impl<R: Send + 'static> RecoveredNode<R> {
         let workers_observer = Arc::clone(&observer);
         let start = move || WorkerSet::start(&config, stores, &environment, workers_observer);
         let (workers, found) = runtime.blocking(start).await?;
+        let ended = workers.wait();
+        runtime.at_end(async move { drop(ended.await) });
 
         let links = links(&settings, &identity);
         let health =

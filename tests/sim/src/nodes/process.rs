@@ -242,7 +242,7 @@ pub fn restore(
 }
 
 fn builder(machine: &Machine, settings: &Settings) -> NodeBuilder {
-    let mut builder = balsa_node::Node::builder();
+    let mut builder = balsa_node::Node::builder().with_etcd_addressing();
     if let Some(backup) = &settings.restore_from {
         builder = builder.restore_from(backup);
     }

@@ -4,5 +4,6 @@ mod constants;
 mod conventions;
 mod dependencies;
 mod documents;
+mod outside;
 mod packages;
 mod watchdog;

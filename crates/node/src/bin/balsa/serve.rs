@@ -60,7 +60,8 @@ const REMEDY: &str = "if the other members have a quorum, remove this member fro
     add it again with an empty directory. If they have no quorum but another member is intact, \
     even a learner, start that member with --force-new-cluster. If no other member is intact, \
     save this member's data with `balsa export`, move the directory `member` aside, and run \
-    `balsa restore` (docs/operations/lost-quorum.md#rescue-a-damaged-member)";
+    `balsa restore` \
+    (https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md#rescue-a-damaged-member)";
 
 #[derive(Debug, thiserror::Error)]
 enum RunError {
@@ -411,7 +412,8 @@ fn choose_data_dir(config: &mut Settings) -> Result<(), RunError> {
 fn log_build(config: &Settings) {
     if cfg!(debug_assertions) {
         tracing::warn!(
-            "this is a development build, not for production or benchmarks; use `make build`"
+            "this is a development build, not for production or benchmarks; install a release \
+             build with the feature `production`"
         );
     }
 
@@ -421,7 +423,9 @@ fn log_build(config: &Settings) {
             build,
             "the state is kept in memory, because this build lacks RocksDB. This build cannot be \
              in one cluster with the full build, but the full build can take over its data \
-             directory (docs/install.md). Acknowledged writes are still on disk"
+             directory \
+             (https://github.com/balsa-kv/balsa/blob/main/docs/install.md). \
+             Acknowledged writes are still on disk"
         );
     } else if config.state_in_memory {
         tracing::info!(

@@ -215,7 +215,7 @@ fn flags(settings: &DevConfig, index: u16, data_dir: &Path) -> Vec<String> {
         (table::ADVERTISE_CLIENT_URLS, client),
         (table::INITIAL_ADVERTISE_PEER_URLS, settings.peer_url(index)),
         (table::JOIN, voters.join(",")),
-        // Without this, each node would keep a ballast file of 128 MiB, all on the same disk.
+        // Without this, each node would keep a ballast file of up to 128 MiB, all on the same disk.
         (table::DISK_RESERVE_BYTES, "0".to_owned()),
         (table::INITIAL_CLUSTER_TOKEN, TOKEN.to_owned()),
     ];

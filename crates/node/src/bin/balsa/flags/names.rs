@@ -5,7 +5,7 @@ use balsa_node::{Node, NodeBuilder, replica};
 
 /// The builder from which every command of the binary starts.
 pub(crate) fn node_builder() -> NodeBuilder {
-    Node::builder().setting_names(&FLAGS)
+    Node::builder().setting_names(&FLAGS).with_etcd_addressing()
 }
 
 /// The flag names that the library's errors use to refer to settings.
@@ -15,6 +15,7 @@ pub(crate) const FLAGS: NodeSettingNames = NodeSettingNames {
         cluster_token: "--initial-cluster-token",
         initial_members: "--initial-cluster",
         advertise_peer: "--initial-advertise-peer-urls",
+        listen_peer: "--listen-peer-urls",
         join: "--join",
         read_replica: "--read-replica",
         relocate: "--relocate",
@@ -23,6 +24,7 @@ pub(crate) const FLAGS: NodeSettingNames = NodeSettingNames {
         force_from_epoch: "--force-from-epoch",
         peer_tls: "--peer-cert-file and --peer-key-file",
         catch_up_log_bytes: "--catch-up-log-bytes",
+        application: None,
         approve_restore: |directory| {
             format!("run `balsa approve-restore --data-dir {directory} --yes`")
         },

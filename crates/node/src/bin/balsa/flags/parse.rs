@@ -102,7 +102,11 @@ pub(super) fn progress(value: Value<'_>) -> Result<Duration, FlagError> {
 /// Parses `--log-store`. Returns `None` for `auto`.
 pub(crate) fn log_store(value: Value<'_>) -> Result<Option<Arc<dyn LogFactory>>, FlagError> {
     let choices = [("auto", None), ("segments", Some("segments")), ("rocksdb", Some("rocksdb"))];
-    let missing = || value.invalid("this program was built without RocksDB; use `make build`");
+    let missing = || {
+        value.invalid(
+            "this program was built without RocksDB; build it with the feature `production`",
+        )
+    };
     value.choose(&choices)?.map(|name| built_in_log_store(name).ok_or_else(missing)).transpose()
 }
 
