@@ -239,7 +239,7 @@ long-platforms:
 ARM64 := aarch64-unknown-linux-gnu
 ARM64_DIR := $(abspath $(TARGET_DIR))/arm64
 ARM64_BUILD := --locked --target $(ARM64) --target-dir $(ARM64_DIR) --package balsa-node \
-	--package balsa-raft-storage --features balsa-node/rocksdb --test stores
+	--package balsa-raft-storage --features balsa-node/rocksdb,balsa-node/jemalloc --test stores
 # jemalloc is built for pages of 64 KiB, as in a release for arm64.
 FOR_ARM64 := env -u CXX ROCKSDB_LIB_DIR=$(ARM64_DIR)/rocksdb ROCKSDB_STATIC=1 JEMALLOC_SYS_WITH_LG_PAGE=16 \
 	CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc \

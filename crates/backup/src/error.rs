@@ -36,7 +36,7 @@ pub enum Error {
         /// The object or the directory.
         name: String,
         /// The cause.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// A local file cannot be used.
     #[error("{}: {source}", path.display())]
@@ -44,7 +44,7 @@ pub enum Error {
         /// The file.
         path: PathBuf,
         /// The cause.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// An object of the archive is damaged, missing or from another archive.
     #[error("{problem}{}", restorable(*.last_revision))]

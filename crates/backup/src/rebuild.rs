@@ -198,7 +198,8 @@ impl Archive {
              another cluster has replaced it. To join the new cluster, move the directory \
              `member` aside and start again. To keep the old cluster instead and lose the new \
              cluster's writes, stop all members of the new cluster, and start this member without \
-             --restore-from (docs/operations/lost-cluster.md#old-disks)",
+             --restore-from \
+             (https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-cluster.md#old-disks)",
             self.location()
         )
     }
@@ -317,7 +318,8 @@ impl Rebuild {
             Decision::VoterIsAlive(member) => format!(
                 "the rebuild is refused, since member {member:x} of the old cluster is still \
                  running, and may have later writes. Recover from that member \
-                 (docs/operations/lost-quorum.md), or stop it"
+                 (https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md), \
+                 or stop it"
             ),
             Decision::AwaitApproval => format!(
                 "no member has data, but the archive holds a cluster. If the volumes are only missing, \
@@ -442,7 +444,8 @@ impl From<Refusal> for Error {
              with --first-installation"
         } else {
             "To restore it by hand, write a file with `kvctl backup restore`, and pass that file \
-             to --restore-from instead of the archive (docs/operations/lost-cluster.md)"
+             to --restore-from instead of the archive \
+             (https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-cluster.md)"
         };
         Error::Rejected(format!("{refusal}. {remedy}"))
     }

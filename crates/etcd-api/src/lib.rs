@@ -129,7 +129,7 @@ use router::{ApiRouter, Routers};
 use slow::SlowCalls;
 
 pub use auth::{Jwt, JwtError};
-pub use balsa_console::{Mode as ConsoleMode, is_built as has_console};
+pub use balsa_console::Mode as ConsoleMode;
 pub use balsa_sockets::listener::Listener;
 pub use config::{Listeners, ServerConfig};
 pub use discovery::{DiscoveryError, DiscoveryService};
@@ -181,13 +181,21 @@ impl fmt::Debug for Server {
 pub enum ServeError {
     /// The runtime's threads could not be spawned.
     #[error("cannot start the API threads: {0}; raise the thread limit")]
-    Threads(#[source] io::Error),
-    /// A socket cannot be used.
+    Threads(io::Error),
+    /// The address is invalid or in use.
+    #[error("cannot listen for clients on {address}: {error}")]
+    Listen {
+        /// The address.
+        address: String,
+        /// The error of the operating system.
+        error: io::Error,
+    },
+    /// A bound socket cannot be used.
     #[error("cannot use the client socket: {0}")]
-    Socket(#[source] io::Error),
+    Socket(io::Error),
     /// The audit log cannot be opened.
     #[error("the audit log cannot be written: {0}")]
-    AuditLog(#[source] io::Error),
+    AuditLog(io::Error),
 }
 
 impl Server {
@@ -199,11 +207,12 @@ impl Server {
     ///
     /// # Errors
     ///
-    /// [`ServeError::Socket`] if the address is invalid or in use, or [`ServeError::Threads`].
+    /// [`ServeError::Listen`] if the address is invalid or in use, or [`ServeError::Threads`].
     pub fn bind(address: impl fmt::Display, client: Client) -> Result<Server, ServeError> {
         let address = address.to_string();
         let address = address.strip_prefix("http://").unwrap_or(&address);
-        let socket = TcpListener::bind(address).map_err(ServeError::Socket)?;
+        let socket = TcpListener::bind(address)
+            .map_err(|error| ServeError::Listen { address: address.to_owned(), error })?;
         let listeners = Listeners { clients: vec![socket.into()], ..Listeners::default() };
         let &ClientLimits { request_bytes, txn_ops, .. } = Backend::from(client.clone()).limits();
         let options = ServerConfig { request_bytes, txn_ops, ..ServerConfig::default() };

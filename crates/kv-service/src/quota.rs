@@ -106,7 +106,7 @@ impl Inner {
     /// overhead of each row, because a small key takes about ten times its logical size in memory.
     pub(crate) fn counted_bytes(&self) -> u64 {
         if self.space.quota.is_for_memory {
-            self.reader.row_bytes().saturating_add(self.store.overhead_bytes())
+            self.reader.row_bytes().saturating_add(self.store().overhead_bytes())
         } else {
             self.reader.logical_bytes()
         }

@@ -121,7 +121,7 @@ pub use types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource}
 pub use types::check::{
     MAX_TXN_DEPTH, check_delete_range, check_grant, check_put, check_range, check_txn,
 };
-pub use types::error::{KvError, ReadError};
+pub use types::error::{KvError, ReadError, storage_error};
 pub use types::ids::{LeaseId, Revision};
 pub use types::limits;
 pub use types::request::{

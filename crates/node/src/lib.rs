@@ -43,10 +43,12 @@
 //!
 //! | Feature | Adds |
 //! |---|---|
-//! | `server` (default) | etcd's gRPC and HTTP API as `Node::serve` and `balsa_node::api`, and with `tls-aws-lc` the `balsa` binary |
-//! | `tls-aws-lc` (default) | aws-lc-rs for TLS, unless the program installs another [crypto provider](balsa_raft_net::tls#the-crypto-provider); turn it off if the program uses rustls with `ring` |
+//! | `server` | etcd's gRPC and HTTP API as `Node::serve` and `balsa_node::api` |
+//! | `tls-aws-lc` | aws-lc-rs for TLS, unless the program installs another [crypto provider](balsa_raft_net::tls#the-crypto-provider); turn it off if the program uses rustls with `ring` |
 //! | `s3` | archives in S3-compatible buckets, for `NodeBuilder::rebuild_from` |
 //! | `rocksdb` | the state on disk, so that it can be larger than memory; needs a C++ compiler and libclang |
+//! | `binary` (default) | the `balsa` binary, its dependencies and its allocator, with `server` and `tls-aws-lc` |
+//! | `jemalloc`, `production` | only for the binary; a program that embeds a node chooses its own allocator |
 //!
 //! Without `rocksdb` the state is in memory, and has a [quota](NodeBuilder::quota_bytes) by
 //! default. Old revisions count towards the quota, so set [`NodeBuilder::auto_compaction`]. The log

@@ -15,20 +15,20 @@ use crate::config::InvalidLimit;
 pub enum FatalError {
     /// The log cannot be written.
     #[error("the log cannot be written: {0}; repair the disk and restart the node")]
-    Log(#[source] StorageError),
+    Log(StorageError),
     /// The state machine needs entries that cannot be read from the log.
     #[error("the log cannot be read, and the state machine needs it: {0}")]
-    Unreadable(#[source] StorageError),
+    Unreadable(StorageError),
     /// The state cannot be written.
     #[error("the state cannot be written: {0}; repair the disk and restart the node")]
-    State(#[source] StorageError),
+    State(StorageError),
     /// An entry or a snapshot was written by a newer version, in an unknown format.
     #[error("{0}")]
-    Outdated(#[source] StorageError),
+    Outdated(StorageError),
     /// A received snapshot cannot be saved as this node's current snapshot, so it cannot be
     /// installed.
     #[error("the received snapshot cannot be saved: {0}; repair the disk and restart the node")]
-    Snapshots(#[source] StorageError),
+    Snapshots(StorageError),
 }
 
 impl FatalError {
@@ -56,7 +56,7 @@ pub enum OpenError {
     Restore(#[from] RestoreError),
     /// The operating system could not spawn a thread.
     #[error("cannot spawn a thread: {0}; raise the thread limit")]
-    Thread(#[source] std::io::Error),
+    Thread(std::io::Error),
     /// The state was built from different entries than those in the log.
     #[error(
         "the state has applied entry {applied}, but the log has a different entry at that index: \

@@ -200,7 +200,7 @@ pub enum PeerError {
     TimedOut(Duration),
     /// The response cannot be decoded.
     #[error("invalid response: {0}")]
-    InvalidResponse(#[from] DecodeError),
+    InvalidResponse(DecodeError),
     /// The handshake was rejected, because the two nodes must not be in one cluster or an address
     /// is wrong.
     #[error("{error}")]
@@ -208,7 +208,6 @@ pub enum PeerError {
         /// Whether the peer rejected this node.
         by_peer: bool,
         /// Why the handshake was rejected.
-        #[source]
         error: HandshakeError,
     },
 }
@@ -228,6 +227,12 @@ impl PeerError {
     }
 }
 
+impl From<DecodeError> for PeerError {
+    fn from(error: DecodeError) -> PeerError {
+        PeerError::InvalidResponse(error)
+    }
+}
+
 /// A transport cannot listen at an address.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen for peers on {address}: {error}")]
@@ -235,7 +240,6 @@ pub struct ListenError {
     /// The address.
     pub address: String,
     /// Why the transport cannot listen there.
-    #[source]
     pub error: io::Error,
 }
 

@@ -22,7 +22,7 @@ pub enum StorageError {
         /// The file or directory.
         file: String,
         /// The underlying error.
-        source: io::Error,
+        r#source: io::Error,
     },
     /// A file does not contain what was written to it.
     ///
@@ -47,7 +47,6 @@ pub enum StorageError {
         /// The file.
         file: String,
         /// What is wrong.
-        #[source]
         broken: BrokenLog,
     },
     /// This process cannot use the directory: it belongs to another node or cluster, has an

@@ -144,7 +144,7 @@ impl Archive {
             Some(("s3", path)) => Ok(Archive::new(Arc::new(s3::Bucket::from_environment(path)?))),
             #[cfg(not(feature = "s3"))]
             Some(("s3", _)) => Err(Error::Rejected(
-                "this build has no support for buckets: use the binary from `make build`"
+                "this build has no support for buckets: build it with the feature `production`"
                     .to_owned(),
             )),
             Some(_) => Err(Error::Rejected(format!(

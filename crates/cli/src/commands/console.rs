@@ -92,13 +92,9 @@ type Body = UnsyncBoxBody<Bytes, Infallible>;
 /// Serves the console until a signal arrives.
 ///
 /// # Errors
-/// This build has no console, no member responds, or the port is in use.
+/// No member responds, or the port is in use.
 pub(crate) async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
-    if !balsa_console::is_built() {
-        return Err(Failure::new(ExitKind::Error, "this kvctl was built without the web console")
-            .with_hint("install Node.js 20 or later with npm, and run `make build` again"));
-    }
 
     // Report a wrong address or certificate here, not in the browser.
     run_request(&settings, &settings.endpoints, RequestKind::Read, async |server| {

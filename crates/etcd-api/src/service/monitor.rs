@@ -19,7 +19,9 @@ use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Cause, Consistency, Diagnosis, Error};
 use balsa_kv_statemachine::auth::RequiredPermission;
 use balsa_kv_statemachine::codec::standby::state_message;
-use balsa_kv_statemachine::{Alarm, KvView, PrefixCounter, PrefixSummary, RecentWrites};
+use balsa_kv_statemachine::{
+    Alarm, KvView, PrefixCounter, PrefixSummary, RecentWrites, storage_error,
+};
 use balsa_proto::balsa::monitor::v1::{self as wire, member_status::Role, monitor_server::Monitor};
 use balsa_raft_core::{NodeId, RoleName};
 use balsa_raft_net::MemberStatus;
@@ -136,7 +138,7 @@ impl MonitorHandler {
             return Ok(Arc::clone(writes));
         }
 
-        let read = |view: &KvView| view.recent_writes().map_err(Error::storage);
+        let read = |view: &KvView| view.recent_writes().map_err(storage_error);
         let writes = self.context.backend.read_latest(read).await?;
         let writes = Arc::new(writes);
 
@@ -185,7 +187,7 @@ async fn count_space(backend: &Backend) -> Result<SpaceUsage, Error> {
     while let Some(start) = next {
         let batch_start = Instant::now();
         let read = move |view: &KvView| {
-            let next = view.count_space(&start, &mut counter).map_err(Error::storage)?;
+            let next = view.count_space(&start, &mut counter).map_err(storage_error)?;
             Ok((next, counter))
         };
         (next, counter) = backend.read_latest(read).await?;

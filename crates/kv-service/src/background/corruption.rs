@@ -144,7 +144,7 @@ async fn evict_corrupt_replicas(node: &Inner, own: HashKv, responses: HashRespon
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{member:x} found data inconsistency with peers at revision {revision}: replace this member \
-     (see docs/operations/disk-failures.md#inconsistent-members)"
+     (see https://github.com/balsa-kv/balsa/blob/main/docs/operations/disk-failures.md#inconsistent-members)"
 )]
 pub struct InconsistencyError {
     /// This member.

@@ -113,12 +113,12 @@ async fn defragment_if_due(backend: &Backend, schedule: &mut DefragmentSchedule)
     let inner = &backend.inner;
     let view = inner.reader.view();
     let compacted = view.compact_revision();
-    schedule.observe_size(inner.store.size_bytes());
+    schedule.observe_size(inner.store().size_bytes());
     if compacted <= 0 || !view.is_compaction_finished() {
         return;
     }
 
-    let in_use = || inner.store.bytes_in_use(&view.keyspace_bytes()).unwrap_or(u64::MAX);
+    let in_use = || inner.store().bytes_in_use(&view.keyspace_bytes()).unwrap_or(u64::MAX);
     if !schedule.take_due(compacted, Room::from(inner.replica.space()), in_use, Instant::now()) {
         return;
     }
@@ -233,8 +233,8 @@ async fn change_alarm(inner: &Inner, action: AlarmAction, member: NodeId) {
 /// reserve for emergencies (its *ballast file*). A compaction that read a damaged block would stop a
 /// node that can still serve its other keys.
 async fn limit_compactions(inner: &Inner, spare_bytes: u64) {
-    inner.store.suspect_damage(inner.replica.is_state_suspect());
-    let store = Arc::clone(&inner.store);
+    inner.store().suspect_damage(inner.replica.is_state_suspect());
+    let store = inner.store();
     let limit = move || store.keep_compactions_within(spare_bytes);
     if let Ok(Err(error)) = inner.runtime.spawn_blocking(limit).await {
         tracing::debug!(%error, "cannot limit compactions to the free space yet");

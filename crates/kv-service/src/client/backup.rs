@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
-use balsa_kv_statemachine::KvView;
 use balsa_kv_statemachine::auth::RequiredPermission;
 use balsa_kv_statemachine::backup::{BackupError, Exporter};
+use balsa_kv_statemachine::{KvView, storage_error};
 use bytes::Bytes;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Semaphore, mpsc, oneshot};
@@ -142,7 +142,7 @@ fn write_backup(
 ) {
     let failed = |error: BackupError| match error {
         _ if chunks.is_closed() => Error::Stopped,
-        BackupError::Storage(error) => Error::storage(error),
+        BackupError::Storage(error) => storage_error(error),
         error => Error::internal(error),
     };
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa_kv_statemachine::storage_error;
 use balsa_raft_storage::{StateStore, StorageError};
 
 use super::{Backend, Maintenance};
@@ -93,7 +94,7 @@ impl Backend {
             && !inner.replica.is_state_suspect()
         {
             let why = format!("it cannot be defragmented until this damage is repaired: {what}");
-            return Err(Error::storage(StorageError::Rejected {
+            return Err(storage_error(StorageError::Rejected {
                 directory: "the state".to_owned(),
                 why,
             }));
@@ -107,7 +108,7 @@ impl Backend {
         // count as in use until then.
         self.wait_until(|| inner.reader.view().is_compaction_finished()).await;
 
-        let before_bytes = inner.store.size_bytes();
+        let before_bytes = inner.store().size_bytes();
         let done = self.compact_store(initiator, |store, has_room| store.reclaim(has_room)).await;
         // Even a compaction that has failed may have replaced files.
         self.renew_snapshot(initiator).await;
@@ -115,7 +116,7 @@ impl Backend {
 
         // Check the disk, so that puts are accepted again before this returns.
         inner.replica.check_space().await;
-        let after_bytes = inner.store.size_bytes();
+        let after_bytes = inner.store().size_bytes();
         inner.replica.span().in_scope(|| {
             tracing::info!(before_bytes, after_bytes, done, "defragmentation finished");
         });
@@ -142,12 +143,12 @@ impl Backend {
             let inner = &backend.inner;
             let runtime = inner.runtime.tokio();
             let mut free_before = inner.replica.space().spare_bytes.unwrap_or(u64::MAX);
-            compact(&*inner.store, &mut |bytes| {
+            compact(&*inner.store(), &mut |bytes| {
                 let has_room =
                     runtime.block_on(backend.has_room(bytes, &mut free_before, initiator));
                 // The store may not have heard of the latest finding yet.
                 if inner.replica.is_state_suspect() {
-                    inner.store.suspect_damage(true);
+                    inner.store().suspect_damage(true);
                 }
                 has_room
             })
@@ -158,7 +159,7 @@ impl Backend {
             .spawn_blocking(run)
             .await
             .map_err(|_| Error::Stopped)?
-            .map_err(Error::storage)?)
+            .map_err(storage_error)?)
     }
 
     /// Whether the disk has `bytes` of free space for the next step of a defragmentation.

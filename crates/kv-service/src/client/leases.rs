@@ -9,6 +9,7 @@ use balsa_kv_statemachine::auth::{Access, RequiredPermission};
 use balsa_kv_statemachine::limits::READ_ROW_OVERHEAD;
 use balsa_kv_statemachine::{
     GrantLeaseRequest, GrantLeaseResponse, KvView, LeaseId, Operation, Response, check_grant,
+    storage_error,
 };
 use balsa_memory_budget::Meter;
 use bytes::Bytes;
@@ -65,7 +66,7 @@ impl Backend {
             view.leases()
                 .map(|lease| {
                     counted(
-                        lease.map_err(Error::storage)?.id,
+                        lease.map_err(storage_error)?.id,
                         2 * size_of::<LeaseId>() as u64,
                         meter,
                     )
@@ -87,11 +88,11 @@ impl Backend {
     ) -> Result<MeteredResponse<Option<Vec<Bytes>>>, Error> {
         let read = move |view: &KvView, meter: &mut Meter| {
             let keys = view.lease_keys(lease).map(|key| {
-                let key = key.map_err(Error::storage)?;
+                let key = key.map_err(storage_error)?;
                 let bytes = READ_ROW_OVERHEAD + key.len() as u64;
                 counted(key, bytes, meter)
             });
-            view.lease(lease).map_err(Error::storage)?.map(|_| keys.collect()).transpose()
+            view.lease(lease).map_err(storage_error)?.map(|_| keys.collect()).transpose()
         };
         self.read_authorized(vec![RequiredPermission::LeaseKeys(Access::Read, lease)], read).await
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use balsa_kv_statemachine::auth::{Caller, ROOT, RequiredPermission};
-use balsa_kv_statemachine::{KvReader, KvView, Reply};
+use balsa_kv_statemachine::{KvReader, KvView, Reply, storage_error};
 use balsa_raft_core::{Membership, NodeId, Rejection, RoleName};
 use balsa_raft_driver::request::{IndeterminateReason, RejectReason, RequestError};
 use balsa_raft_net::{
@@ -43,7 +43,7 @@ impl<'a> Cluster<'a> {
     pub fn known_members(self) -> Result<Vec<MemberStatus>, Error> {
         let inner = &self.backend.inner;
         Ok(members(&inner.reader.view(), &inner.replica.status().membership)
-            .map_err(Error::storage)?)
+            .map_err(storage_error)?)
     }
 
     /// Adds a voter with these peer URLs, such as `http://10.0.0.4:2380`. Start the new member

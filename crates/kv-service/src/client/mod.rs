@@ -343,7 +343,7 @@ impl Backend {
             replica: Arc::clone(&node.handle),
             auth: NodeAuth::new(settings.auth, settings.has_root_password, &reader, environment),
             reader,
-            store,
+            store: store.into(),
             limits: settings.limits,
             space: WriteLimits::new(settings.quota, settings.memory_limit),
             leases,
@@ -410,7 +410,8 @@ pub(crate) struct BackendConfig {
 pub(crate) struct Inner {
     pub replica: Arc<ReplicaHandle<Reply>>,
     pub reader: KvReader,
-    pub store: Arc<dyn StateStore>,
+    /// Replaced by an empty store when the node has ended.
+    pub store: std::sync::Mutex<Arc<dyn StateStore>>,
     pub limits: ClientLimits,
     /// Tracks how much clients may still write, given the free disk space and the quota.
     pub space: WriteLimits,
@@ -443,6 +444,10 @@ pub(crate) struct Inner {
 }
 
 impl Inner {
+    pub(crate) fn store(&self) -> Arc<dyn StateStore> {
+        Arc::clone(&balsa_panics::lock(&self.store))
+    }
+
     pub(crate) fn environment(&self) -> &Environment {
         self.runtime.environment()
     }
@@ -656,10 +661,10 @@ impl Maintenance<'_> {
         let view = inner.reader.view();
         let space = inner.replica.space();
 
-        let buffered = inner.store.space_needs().flush_bytes;
-        let stored = inner.store.size_bytes();
+        let buffered = inner.store().space_needs().flush_bytes;
+        let stored = inner.store().size_bytes();
         // On a disk error, count all files as in use. The next write reports the error.
-        let in_use = inner.store.bytes_in_use(&view.keyspace_bytes()).unwrap_or(stored);
+        let in_use = inner.store().bytes_in_use(&view.keyspace_bytes()).unwrap_or(stored);
         // Report at least 1 byte, because `etcdctl` divides by this size.
         let counted = inner.counted_bytes().max(1);
 

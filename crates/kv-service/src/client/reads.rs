@@ -28,7 +28,7 @@ use std::time::Duration;
 use balsa_kv_statemachine::auth::{Access, RequiredPermission};
 use balsa_kv_statemachine::{
     HashKv, HashPart, KvView, RangeRequest, RangeResponse, ReadError, RequestOp, Revision,
-    StateHash, TxnRequest, check_range,
+    StateHash, TxnRequest, check_range, storage_error,
 };
 use balsa_memory_budget::{Meter, Permit, SMALL_BYTES};
 use balsa_panics::{Scope, catch, lock};
@@ -296,7 +296,7 @@ impl Maintenance<'_> {
         self.backend.authorize_root("").await?;
         self.backend
             .read_latest(|view| {
-                Ok((view.applied().index, view.state_hash().map_err(Error::storage)?))
+                Ok((view.applied().index, view.state_hash().map_err(storage_error)?))
             })
             .await
     }
@@ -311,7 +311,7 @@ impl Maintenance<'_> {
         self.backend.authorize_root("").await?;
         self.backend
             .read_latest(|view| {
-                Ok((Revision(view.revision()), view.state_hash().map_err(Error::storage)?.0 as u32))
+                Ok((Revision(view.revision()), view.state_hash().map_err(storage_error)?.0 as u32))
             })
             .await
     }

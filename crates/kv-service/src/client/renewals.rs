@@ -23,7 +23,7 @@ use balsa_kv_statemachine::background::leases::{
 };
 use balsa_kv_statemachine::standby::StandbyError;
 use balsa_kv_statemachine::{
-    KvError, Lease, LeaseId, LeaseTimeEvent, LeaseTimeRequest, Operation, codec,
+    KvError, Lease, LeaseId, LeaseTimeEvent, LeaseTimeRequest, Operation, codec, storage_error,
 };
 use balsa_raft_core::{LogId, RoleName, Term, Time};
 use balsa_raft_runtime::RETRY_BACKOFF;
@@ -485,7 +485,7 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
         keeper.run(inner.leases.now(), &view, inner.leading_term())
     };
 
-    Ok(runtime.spawn_blocking(run).await.unwrap_or(Ok(Vec::new())).map_err(Error::storage)?)
+    Ok(runtime.spawn_blocking(run).await.unwrap_or(Ok(Vec::new())).map_err(storage_error)?)
 }
 
 /// Proposes lease expiries and clock ticks. If the proposal fails, a later run of the keeper

@@ -1,7 +1,7 @@
 //! Reports the [format version](FormatVersions) of the store's data, and rejects commands that some
 //! member could not apply (docs/upgrades.md).
 
-use balsa_kv_statemachine::FIRST_FORMAT;
+use balsa_kv_statemachine::{FIRST_FORMAT, storage_error};
 pub use balsa_raft_runtime::FormatVersions;
 
 use super::{Backend, Cluster};
@@ -14,7 +14,7 @@ impl Cluster<'_> {
     ///
     /// If the disk cannot be read.
     pub fn format_versions(self) -> Result<FormatVersions, Error> {
-        let data = self.backend.inner.reader.view().format_version().map_err(Error::storage)?;
+        let data = self.backend.inner.reader.view().format_version().map_err(storage_error)?;
         Ok(self.backend.inner.replica.format_versions(data))
     }
 }

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use balsa_kv_statemachine::KvReader;
 use balsa_kv_statemachine::auth::{Access, AuthError, AuthStatus, RequiredPermission};
 use balsa_kv_statemachine::watch::{
     HistoryReader, WatchConfig, WatchMemory, WatchRequest, WatchStream, WatchUpdate,
 };
+use balsa_kv_statemachine::{KvReader, storage_error};
 use balsa_memory_budget::Permit;
 use balsa_raft_runtime::environment::{Environment, Executor, Parker};
 use tokio::sync::futures::OwnedNotified;
@@ -234,7 +234,7 @@ async fn read_history(backend: Backend, mut history: HistoryReader) -> Result<()
         let _thread = thread;
         history.run(memory)
     };
-    Ok(backend.on_read_thread(read).await?.map_err(Error::storage)?)
+    Ok(backend.on_read_thread(read).await?.map_err(storage_error)?)
 }
 
 /// Starts the thread that delivers new changes to a store's watchers. The store's watch hub wakes

@@ -123,7 +123,7 @@ pub(crate) fn unknown(entry: &Entry, what: &str) -> StorageError {
         why: format!(
             "{what} not known to this version, and other members may have applied the entry: \
              upgrade this node. If no version can apply the entry, export the data up to index {} \
-             (docs/operations/lost-quorum.md#an-entry-that-no-member-can-apply)",
+             (https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md#an-entry-that-no-member-can-apply)",
             entry.index.prev()
         ),
     }

@@ -4,6 +4,8 @@ use std::fmt;
 use std::sync::{Arc, Mutex, OnceLock};
 
 use balsa_panics::lock;
+use balsa_raft_storage::{Keyspace, Order, Scan, StateView, StorageError};
+use bytes::Bytes;
 
 use crate::exec::measure::may_be_expensive;
 use crate::machine::activity::{Activity, FinishedCompaction};
@@ -32,6 +34,25 @@ struct ReaderState {
     activity: Mutex<Activity>,
 }
 
+/// The view of a closed store, and the error of its reads.
+#[derive(Debug, thiserror::Error)]
+#[error("it is closed")]
+struct Closed;
+
+impl StateView for Closed {
+    fn get(&self, _: Keyspace, _: &[u8]) -> Result<Option<Bytes>, StorageError> {
+        Err(closed())
+    }
+
+    fn scan<'a>(&'a self, _: Keyspace, _: &[u8], _: Option<&[u8]>, _: Order) -> Scan<'a> {
+        Box::new(std::iter::once(Err(closed())))
+    }
+}
+
+fn closed() -> StorageError {
+    StorageError::io("read", "the state", std::io::Error::other(Closed))
+}
+
 type AuthObserver = Box<dyn Fn(AuthEvent<'_>) + Send + Sync>;
 type CompactionObserver = Box<dyn Fn(FinishedCompaction) + Send>;
 
@@ -51,6 +72,18 @@ impl KvReader {
     /// Returns the latest applied state. This is cheap: it only copies pointers.
     pub fn view(&self) -> KvView {
         self.0.latest.read().clone()
+    }
+
+    /// Lets go of the store, so that readers that outlive the state machine do not keep it open.
+    /// Call this after the last commit. Later views keep their counters, but fail to read any row.
+    pub fn close(&self) {
+        self.0.latest.set(KvView { view: Arc::new(Closed), ..self.view() });
+    }
+
+    /// Whether a read has failed because of [`KvReader::close`].
+    pub fn was_closed(error: &StorageError) -> bool {
+        let StorageError::Io { source, .. } = error else { return false };
+        source.get_ref().is_some_and(|cause| cause.is::<Closed>())
     }
 
     /// Returns the currently active alarms. This is cheaper than [`KvReader::view`], because

@@ -23,11 +23,16 @@ pub enum ReadError {
     Storage(#[from] StorageError),
 }
 
+/// The error that a client gets for a failure of the state's storage.
+pub fn storage_error(error: StorageError) -> Error {
+    if crate::KvReader::was_closed(&error) { Error::Stopped } else { Error::storage(error) }
+}
+
 impl From<ReadError> for Error {
     fn from(error: ReadError) -> Error {
         match error {
             ReadError::Request(error) => Error::Request(error),
-            ReadError::Storage(error) => Error::storage(error),
+            ReadError::Storage(error) => storage_error(error),
             error => Error::internal(error),
         }
     }

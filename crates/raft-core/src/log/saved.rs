@@ -131,11 +131,4 @@ impl fmt::Display for RestoreError {
     }
 }
 
-impl std::error::Error for RestoreError {
-    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
-        match self {
-            RestoreError::Config(error) => Some(error),
-            _ => None,
-        }
-    }
-}
+impl std::error::Error for RestoreError {}

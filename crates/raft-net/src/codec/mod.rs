@@ -87,11 +87,11 @@ pub fn decode(bytes: &[u8]) -> Result<Frame, DecodeError> {
 #[non_exhaustive]
 pub enum DecodeError {
     /// The checksum is wrong.
-    #[error("{0}")]
+    #[error(transparent)]
     Damaged(#[from] ChecksumError),
     /// The bytes are not a message of `balsa.raft.v1`.
     #[error("not a valid peer message: {0}")]
-    Malformed(#[source] prost::DecodeError),
+    Malformed(prost::DecodeError),
     /// A required field is missing. A message of an unknown kind also causes this error, because
     /// protobuf decodes it as a missing field.
     #[error("{0} is missing, or of an unknown kind")]

@@ -11,6 +11,7 @@ use balsa_raft_net::ChangeRejection;
 
 use super::MAX_KEY_BYTES;
 use balsa_raft_runtime::CallError;
+use balsa_raft_runtime::with_causes;
 
 /// Why a call failed.
 ///
@@ -100,8 +101,8 @@ pub enum ReplicationError {
         bytes: usize,
     },
     /// A command does not survive a round trip through its encoding.
-    #[error("rejected: the command does not survive its encoding: {0}")]
-    Encoding(#[source] ErrorSource),
+    #[error("rejected: the command does not survive its encoding: {}", with_causes(.0))]
+    Encoding(ErrorSource),
     /// The write to [resolve](super::ReplicatedNode::resolve) was sent to another cluster.
     #[error("rejected: the write was sent to another cluster; resolve it there")]
     OtherCluster,
@@ -110,7 +111,7 @@ pub enum ReplicationError {
     Rejected(RejectReason),
     /// The leader has rejected a membership change.
     #[error("rejected: {0}")]
-    ChangeRejected(#[source] ChangeRejection),
+    ChangeRejected(ChangeRejection),
     /// No member can be added, because this node has no address at which a new member could reach
     /// it.
     #[error("rejected: this node does not listen for peers; start it with `Builder::address`")]
@@ -120,8 +121,8 @@ pub enum ReplicationError {
     #[error("rejected: {0}")]
     InvalidAddress(String),
     /// [`take_snapshot`](super::ReplicatedNode::take_snapshot) has failed. The node keeps running.
-    #[error("snapshot failed: {0}")]
-    Snapshot(#[source] ErrorSource),
+    #[error("snapshot failed: {}", with_causes(.0))]
+    Snapshot(ErrorSource),
 
     /// The cluster did not respond within the request timeout, or this node stopped. The request
     /// may have been executed, **or may still be executed later**. So even if a read does not show

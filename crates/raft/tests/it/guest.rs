@@ -133,7 +133,6 @@ async fn a_snapshot_that_fails_has_its_cause_in_the_error() {
     node.write(()).await.expect("write");
 
     let error = node.take_snapshot().await.expect_err("the snapshot fails");
-    let source = std::error::Error::source(&error).expect("the error has a source");
-    assert!(source.to_string().contains("as the test wants"), "{source}");
+    assert!(error.to_string().contains("as the test wants"), "{error}");
     node.read(|_| ()).await.expect("the node keeps running");
 }

@@ -2,6 +2,7 @@
 
 mod backup;
 mod compare;
+mod errors;
 mod exactly_once;
 mod file_snapshots;
 mod force;
@@ -15,6 +16,7 @@ mod older_members;
 mod readiness;
 mod recovery;
 mod replicated;
+mod restarts;
 mod serde_attributes;
 mod serde_faults;
 mod settings;

@@ -34,7 +34,13 @@ pub enum BackupError {
     Storage(#[from] StorageError),
     /// Writing to the destination has failed.
     #[error("cannot write the backup: {0}")]
-    Write(#[from] io::Error),
+    Write(io::Error),
+}
+
+impl From<io::Error> for BackupError {
+    fn from(error: io::Error) -> BackupError {
+        BackupError::Write(error)
+    }
 }
 
 /// Methods that write backups.
