@@ -16,8 +16,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let directory = tempfile::tempdir()?;
     let addresses = free_addresses()?;
     let mut nodes = Vec::new();
-    for (name, address) in NAMES.into_iter().zip(addresses) {
-        nodes.push((name, start(name, address, &addresses, directory.path()).await?));
+    for name in NAMES {
+        nodes.push((name, start(name, &addresses, directory.path()).await?));
     }
 
     let (writer_name, writer) = &nodes[0];
@@ -48,14 +48,10 @@ async fn main() -> Result<(), Box<dyn Error>> {
 /// Starts a member. Every member gets the same list of initial members.
 async fn start(
     name: &str,
-    address: SocketAddr,
     addresses: &[SocketAddr],
     directory: &Path,
 ) -> Result<Node, Box<dyn Error>> {
-    let mut builder = Node::builder()
-        .name(name)
-        .data_dir(directory.join(name))
-        .network(|network| network.listen(address));
+    let mut builder = Node::builder().name(name).data_dir(directory.join(name));
     for (initial_member, address) in NAMES.into_iter().zip(addresses) {
         builder = builder.initial_members([(initial_member, format!("http://{address}"))]);
     }

@@ -21,8 +21,9 @@ pub use counters::{Counters, CountersReader};
 pub use file_log::{FileLog, FileLogFactory};
 pub use replaced_file::ReplacedFile;
 
-/// Compiles the Rust blocks of the repository's README and of the embedding tutorial as doc tests.
+/// Compiles the Rust blocks of the repository's README and of two tutorials as doc tests.
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
+#[doc = include_str!("../../docs/tutorials/client.md")]
 #[doc = include_str!("../../docs/tutorials/embedding.md")]
 struct Documents;

@@ -21,6 +21,7 @@ pub use futures_util::future::BoxFuture;
 pub use futures_util::stream::BoxStream;
 use tokio::time::Instant;
 
+use crate::grpc::{CallError, RetryPolicy};
 pub use crate::locks::queue;
 use crate::maintenance::Status;
 
@@ -143,17 +144,20 @@ pub enum Change {
     Progress(Revision),
 }
 
-/// Whether a call that failed with this error may succeed if it is simply repeated.
-pub(crate) fn is_transient(store: &dyn Store, error: &Error) -> bool {
+/// Whether a call that failed with this error may succeed if it is simply repeated, provided that
+/// the store [has not stopped](Store::has_stopped).
+pub(crate) fn is_transient(error: &Error) -> bool {
     match error {
         Error::NoLeader
         | Error::LeaderChanged
         | Error::TimedOut
         | Error::TooManyRequests
+        | Error::Stopped
         | Error::Unreachable(_)
         | Error::ConnectionLost(_) => true,
-        // Another member of a remote cluster may still run.
-        Error::Stopped => !store.has_stopped(),
+        Error::Remote(cause) => cause
+            .downcast_ref::<CallError>()
+            .is_some_and(|cause| cause.retry_policy() != RetryPolicy::Never),
         _ => false,
     }
 }

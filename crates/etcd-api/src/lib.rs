@@ -226,7 +226,7 @@ impl Server {
     /// Pass the same `metrics` to the node builder's `observer`. The console can then show the
     /// node's elections and log syncs.
     ///
-    /// Until the node is [ready](Client::wait_until_ready), only probes, metrics and the console's
+    /// Until the node is [ready](Backend::wait_until_ready), only probes, metrics and the console's
     /// files are served.
     ///
     /// # Errors

@@ -353,7 +353,7 @@ impl NodeBuilder {
     /// Sets the password of the user `root`. Use the same password on all members.
     ///
     /// A cluster that is created or restored with a root password has authentication enabled before
-    /// any node is [ready](crate::Client::wait_until_ready), and so has a standby after its
+    /// any node is [ready](balsa_client::Client::wait_until_ready), and so has a standby after its
     /// promotion. An existing `root` keeps its password.
     ///
     /// In a cluster that was created without one, the node is not ready until somebody has
@@ -417,7 +417,7 @@ impl NodeBuilder {
     /// returns only after the state has been repaired from the other members.
     ///
     /// After a crash, the replayed state may lack the last writes that the node had applied. So
-    /// call [`Client::wait_until_ready`](crate::Client::wait_until_ready) before a watch or a
+    /// call [`Client::wait_until_ready`](balsa_client::Client::wait_until_ready) before a watch or a
     /// serializable read. The server for etcd's API does that by itself.
     ///
     /// # Errors

@@ -47,7 +47,7 @@ impl Node {
 
     /// Serves etcd's gRPC and HTTP API, `/metrics` and the web console at `address`, without TLS,
     /// until the returned server is shut down or dropped. Calls are served once the node is
-    /// [ready](Client::wait_until_ready).
+    /// [ready](balsa_client::Client::wait_until_ready).
     ///
     /// Clients that discover endpoints from the member list also need
     /// [`NodeBuilder::client_urls`](crate::NodeBuilder::client_urls). For TLS or other options, use

@@ -17,6 +17,15 @@ fn the_embedding_tutorial_works() {
     assert_shows(page, include_str!("../../serve.rs"));
 }
 
+/// `make test-docs` runs the program, because it needs etcd's port.
+#[test]
+fn the_client_tutorial_shows_its_program() {
+    assert_shows(
+        include_str!("../../../docs/tutorials/client.md"),
+        include_str!("../../remote.rs"),
+    );
+}
+
 #[test]
 fn the_upgrade_tutorial_quotes_the_job_queue() {
     let page = include_str!("../../../docs/tutorials/upgrade.md");

@@ -226,7 +226,7 @@ async fn until_done<T, F: Future<Output = Result<T, Error>>>(
 ) -> Result<T, Error> {
     loop {
         match call().await {
-            Err(error) if is_transient(store, &error) => {}
+            Err(error) if is_transient(&error) && !store.has_stopped() => {}
             outcome => return outcome,
         }
         sleep(BACKOFF).await;

@@ -225,7 +225,7 @@ impl Store for Remote {
     async fn wait_until_ready(&self) -> Result<(), Error> {
         loop {
             match self.read_barrier().await {
-                Err(error) if is_transient(self, &error) => sleep(RECONNECT_BACKOFF).await,
+                Err(error) if is_transient(&error) => sleep(RECONNECT_BACKOFF).await,
                 outcome => return outcome,
             }
         }

@@ -23,7 +23,7 @@ use super::errors::{Failure, from_cancel_reason};
 use super::starting::StartGuard;
 use super::{Remote, read, responses};
 use crate::grpc::{AttemptError as _, RECONNECT_BACKOFF, RetryPolicy, Servers, Watcher};
-use crate::store::{Change, Changes, PROGRESS_INTERVAL};
+use crate::store::{Change, Changes, PROGRESS_INTERVAL, is_transient};
 
 /// How many responses wait for the program.
 const QUEUE_LENGTH: usize = 16;
@@ -259,7 +259,7 @@ impl WatchTask {
     async fn check_until_done(&mut self) -> Result<(), Error> {
         loop {
             match self.check().await {
-                Err(error) if error.is_outcome_unknown() || is_turned_away(&error) => {}
+                Err(error) if is_transient(&error) => {}
                 outcome => return outcome,
             }
             if self.controls.requires_leader.load(Ordering::Relaxed) {
@@ -308,9 +308,4 @@ impl WatchTask {
             _ => Ok(latest),
         }
     }
-}
-
-/// Whether a request was not served for a reason that may pass.
-fn is_turned_away(error: &Error) -> bool {
-    matches!(error, Error::NoLeader | Error::TooManyRequests | Error::Unreachable(_))
 }

@@ -152,7 +152,7 @@ impl Auth<'_> {
     }
 
     /// Whether authentication is enabled, according to this node's local state. For an up-to-date
-    /// result, call [`Client::read_barrier`] first.
+    /// result, call [`balsa_client::Client::read_barrier`] first.
     pub fn status(self) -> AuthStatus {
         self.backend.inner.reader.auth_status()
     }
@@ -335,7 +335,7 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// Those of [`Client::read_barrier`].
+    /// Those of [`balsa_client::Client::read_barrier`].
     pub async fn catch_up(&self) -> Result<(), Error> {
         let Ok(_permit) = self.inner.auth.catching_up.try_acquire() else { return Ok(()) };
         if self.has_leader() { self.read_barrier().await } else { Ok(()) }

@@ -25,7 +25,7 @@ pub struct BrowsePage<T> {
 /// # Errors
 ///
 /// Permission is denied if the client may read none of the requested keys. The other errors are
-/// those of [`Client::range`](crate::Client::range).
+/// those of [`Client::range`](balsa_client::Client::range).
 impl Backend {
     /// Lists a page of one level of the key tree.
     pub async fn serve_level(

@@ -56,11 +56,11 @@ impl Backend {
         }
     }
 
-    /// Like [`Client::leases`], but also returns the memory permit for the response.
+    /// Like [`balsa_client::Client::leases`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
-    /// Those of [`Client::leases`].
+    /// Those of [`balsa_client::Client::leases`].
     pub async fn serve_leases(&self) -> Result<MeteredResponse<Vec<LeaseId>>, Error> {
         let read = |view: &KvView, meter: &mut Meter| {
             view.leases()
@@ -76,12 +76,12 @@ impl Backend {
         self.read_authorized(vec![RequiredPermission::AllLeaseKeys], read).await
     }
 
-    /// Like [`Client::lease_keys`], but also returns the memory permit for the response. This reads
+    /// Like [`balsa_client::Client::lease_keys`], but also returns the memory permit for the response. This reads
     /// the local state, which may be stale.
     ///
     /// # Errors
     ///
-    /// Those of [`Client::lease_keys`].
+    /// Those of [`balsa_client::Client::lease_keys`].
     pub async fn serve_lease_keys(
         &self,
         lease: LeaseId,

@@ -62,7 +62,7 @@ impl Backend {
     /// # Errors
     ///
     /// [`Error::LockLost`] if the key was deleted while this waited, [`KvError::LeaseNotFound`],
-    /// and the errors of [`Client::put`].
+    /// and the errors of [`balsa_client::Client::put`].
     pub async fn acquire_lock(
         &self,
         name: &Bytes,
@@ -133,7 +133,7 @@ impl Backend {
     ///
     /// # Errors
     ///
-    /// Those of [`Client::range`].
+    /// Those of [`balsa_client::Client::range`].
     pub async fn elected(
         &self,
         keys: &KeyRange,

@@ -468,11 +468,11 @@ impl Inner {
 }
 
 impl Backend {
-    /// Like [`Client::put_with`], but also returns the memory permit for the response.
+    /// Like [`balsa_client::Client::put_with`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
-    /// Those of [`Client::put_with`].
+    /// Those of [`balsa_client::Client::put_with`].
     pub async fn serve_put(
         &self,
         request: PutRequest,
@@ -484,11 +484,11 @@ impl Backend {
         }))
     }
 
-    /// Like [`Client::delete_range`], but also returns the memory permit for the response.
+    /// Like [`balsa_client::Client::delete_range`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
-    /// Those of [`Client::delete_range`].
+    /// Those of [`balsa_client::Client::delete_range`].
     pub async fn serve_delete_range(
         &self,
         request: DeleteRangeRequest,
@@ -502,11 +502,11 @@ impl Backend {
         ))
     }
 
-    /// Like [`Client::txn`], but also returns the memory permit for the response.
+    /// Like [`balsa_client::Client::txn`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
-    /// Those of [`Client::txn`].
+    /// Those of [`balsa_client::Client::txn`].
     pub async fn serve_txn(
         &self,
         request: TxnRequest,
@@ -562,7 +562,7 @@ impl Backend {
 
 /// What this node knows, without asking the leader.
 impl Client {
-    /// Checks whether the node is [ready](Client::wait_until_ready), without waiting. A server must
+    /// Checks whether the node is [ready](balsa_client::Client::wait_until_ready), without waiting. A server must
     /// not serve any data until this succeeds.
     ///
     /// # Errors
@@ -589,11 +589,11 @@ impl Client {
 }
 
 impl Backend {
-    /// See [`Client::wait_until_ready`].
+    /// See [`balsa_client::Client::wait_until_ready`].
     ///
     /// # Errors
     ///
-    /// Those of [`Client::wait_until_ready`].
+    /// Those of [`balsa_client::Client::wait_until_ready`].
     pub async fn wait_until_ready(&self) -> Result<(), Error> {
         self.inner.replica.wait_until_ready().await.map_err(|_| Error::Stopped)?;
         let mut gate = self.inner.auth.root_gate.subscribe();

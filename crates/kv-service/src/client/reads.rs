@@ -89,11 +89,11 @@ pub(super) struct ReadIndexCounters {
 }
 
 impl Backend {
-    /// Like [`Client::range`], but also returns the memory permit for the response.
+    /// Like [`balsa_client::Client::range`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
-    /// Those of [`Client::range`].
+    /// Those of [`balsa_client::Client::range`].
     pub async fn serve_range(
         &self,
         request: RangeRequest,
@@ -163,7 +163,7 @@ impl Backend {
         Ok(self.inner.reader.view())
     }
 
-    /// See [`Client::read_barrier`]. Failed and slow waits are counted in the node's metrics.
+    /// See [`balsa_client::Client::read_barrier`]. Failed and slow waits are counted in the node's metrics.
     ///
     /// # Errors
     ///

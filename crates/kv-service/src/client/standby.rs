@@ -13,7 +13,7 @@ impl Maintenance<'_> {
     }
 
     /// This node's revision and standby state, which may be stale. For a linearizable read, call
-    /// [`Client::read_barrier`](super::Client::read_barrier) first.
+    /// [`Client::read_barrier`](balsa_client::Client::read_barrier) first.
     pub fn standby_status(self) -> StandbyStatus {
         let view = self.backend.inner.reader.view();
         StandbyStatus { revision: Revision(view.revision()), standby: view.standby().cloned() }

@@ -116,7 +116,7 @@ impl NodeWatchStream {
     ///
     /// # Errors
     ///
-    /// Those of [`Client::watch`].
+    /// Those of [`balsa_client::Client::watch`].
     pub fn add(&mut self, id: i64, request: WatchRequest) -> Result<i64, Error> {
         let needs = [RequiredPermission::Keys(Access::Read, request.range.clone())];
         self.backend.authorize_stream(&needs)?;
