@@ -60,7 +60,7 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: test-long bench bench-engines faults doc-check proto-check sim sim-nodes instructions fuzz compat $(LONG_PARTS:%=long-%)
+.PHONY: test-long bench bench-clients bench-engines faults doc-check proto-check sim sim-nodes instructions fuzz compat $(LONG_PARTS:%=long-%)
 
 test-long: ## Run all that .ci/run leaves out, for hours; PARTS="compat fuzz" selects parts (docs/testing.md)
 	$(if $(filter-out $(LONG_PARTS),$(PARTS)),$(error PARTS must be among: $(LONG_PARTS)))
@@ -75,6 +75,10 @@ bench: embedded-clients $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench
 	$(WITH_ROCKSDB) $(TARGET_DIR)/release/kvbench compare --balsa $(BALSA) --build "$(BUILD_NAME)" \
 		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd --check \
 		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) $(if $(EARLIER),--earlier $(EARLIER),--report $(REPORT))
+
+bench-clients: build ## Compare the CPU time of balsa-client with that of etcd-client
+	@scripts/deps engines
+	$(WITH_ROCKSDB) cargo run $(TOOLS) --release --package balsa-clients -- --balsa $(abspath $(BALSA)) --rounds $(ROUNDS)
 
 bench-engines: ## Compare the Raft engine with openraft and d-engine; ARGS="--modes memory" passes flags
 	@scripts/deps engines
