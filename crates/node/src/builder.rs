@@ -357,7 +357,7 @@ impl NodeBuilder {
     /// promotion. An existing `root` keeps its password.
     ///
     /// In a cluster that was created without one, the node is not ready until somebody has
-    /// [enabled](crate::auth::Auth::enable) authentication.
+    /// [enabled](balsa_client::auth::Auth::enable) authentication.
     ///
     /// With authentication enabled, the password also lets this node [join](NodeBuilder::join).
     pub fn root_password(mut self, password: Option<RootPassword>) -> NodeBuilder {

@@ -37,6 +37,8 @@ fn the_timeouts_of_clients_suit_those_of_the_server() {
     let election = number_after("crates/raft-core/src/config.rs", "election_timeout: Duration::");
     let request = constant("crates/raft-runtime/src/settings.rs", "REQUEST_TIME") + 2.0 * election;
     assert!(constant("crates/backup/src/cluster.rs", "CALL_TIMEOUT") > request);
+    let client = number_after("crates/client/src/grpc/config.rs", "request_timeout: Duration::");
+    assert!(client > request);
 
     let reader = constant("crates/kv-service/src/client/backup.rs", "READER_TIMEOUT");
     assert!(constant("crates/backup/src/record/snapshots.rs", "SEGMENTS_TIMEOUT") < reader);
@@ -45,7 +47,7 @@ fn the_timeouts_of_clients_suit_those_of_the_server() {
     assert!(constant("crates/cli/src/commands/status/mod.rs", "GRACE_PERIOD") > status);
 
     let pings = number_after("crates/etcd-api/src/config.rs", "keepalive_min_time: Duration::");
-    assert!(constant("crates/cli/src/connection/target.rs", "MIN_PING_INTERVAL") > pings);
+    assert!(constant("crates/client/src/grpc/connection.rs", "MIN_PING_INTERVAL") > pings);
 }
 
 #[test]
