@@ -202,6 +202,7 @@ impl From<&CallError> for Failure {
 impl From<balsa_client::Error> for Failure {
     fn from(error: balsa_client::Error) -> Failure {
         use balsa_client::Error;
+        use balsa_client::auth::AuthError;
 
         match &error {
             Error::Unreachable(cause) | Error::ConnectionLost(cause) | Error::Remote(cause) => cause
@@ -211,6 +212,9 @@ impl From<balsa_client::Error> for Failure {
                 "`kvctl status` shows whether there is a leader; --command-timeout allows more time",
             ),
             Error::LockLost | Error::HistoryChanged => Failure::new(ExitKind::Error, error),
+            _ if error.auth() == Some(AuthError::LoginFailed) => {
+                Failure::new(ExitKind::BadConnection, error.message())
+            }
             _ => Failure::from_response(&Status::unknown(error.message())),
         }
     }

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::Client;
 #[cfg(doc)]
 use crate::kv::PutRequest;
-use crate::store::{Store, repeat_if_interrupted};
+use crate::store::{Store, is_transient, repeat_if_interrupted};
 use crate::telemetry::observed;
 
 /// A guard renews its lease this many times per TTL.
@@ -27,6 +27,10 @@ pub const RENEWALS_PER_TTL: u32 = 3;
 
 /// The backoff after a failed call of a guard.
 pub(crate) const BACKOFF: Duration = Duration::from_millis(100);
+
+/// The backoff after a member has rejected a call of a guard. The cause may pass, for example when a
+/// password file is updated, but each attempt may cost the member a login.
+pub(crate) const REJECTED_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Leases.
 impl Client {
@@ -116,7 +120,10 @@ impl Client {
     pub async fn hold_lease(&self, ttl: Duration) -> Result<LeaseGuard, Error> {
         let guard = self.start_guard(ttl).await?;
         let lease = Arc::clone(&guard.lease);
-        guard.lose_when(async move { lease.wait_until_revoked().await });
+        guard.lose_when(async move {
+            lease.wait_until_revoked().await;
+            None
+        });
         Ok(guard)
     }
 
@@ -140,9 +147,13 @@ impl Client {
             ttl,
             expires: Mutex::new(sent + ttl),
             lost: CancellationToken::new(),
+            cause: Mutex::default(),
         });
         let guard = LeaseGuard { lease: Arc::clone(&lease), is_revoked: false };
-        guard.lose_when(async move { lease.renew_until_lost().await });
+        guard.lose_when(async move {
+            lease.renew_until_lost().await;
+            None
+        });
         Ok(guard)
     }
 }
@@ -180,6 +191,8 @@ struct HeldLease {
     /// The earliest time at which the lease can expire.
     expires: Mutex<Instant>,
     lost: CancellationToken,
+    /// See [`LeaseGuard::cause`].
+    cause: Mutex<Option<Error>>,
 }
 
 impl fmt::Debug for LeaseGuard {
@@ -233,13 +246,24 @@ impl LeaseGuard {
         outcome
     }
 
+    pub(crate) fn ttl(&self) -> Duration {
+        self.lease.ttl
+    }
+
+    /// The error with which a task has ended the guard, or else the rejection of the last renewal.
+    pub(crate) fn cause(&self) -> Option<Error> {
+        lock(&self.lease.cause).clone()
+    }
+
     /// Runs `task` until the guard is lost. The guard is lost when the task ends, or is dropped.
-    pub(crate) fn lose_when(&self, task: impl Future<Output = ()> + Send + 'static) {
-        let lost = self.lease.lost.clone();
-        let on_drop = lost.clone().drop_guard();
+    pub(crate) fn lose_when(&self, task: impl Future<Output = Option<Error>> + Send + 'static) {
+        let lease = Arc::clone(&self.lease);
+        let on_drop = lease.lost.clone().drop_guard();
         self.lease.store.spawn(Box::pin(async move {
             let _on_drop = on_drop;
-            lost.run_until_cancelled(task).await;
+            if let Some(Some(cause)) = lease.lost.run_until_cancelled(task).await {
+                *lock(&lease.cause) = Some(cause);
+            }
         }));
     }
 }
@@ -273,12 +297,19 @@ impl HeldLease {
             let sent = Instant::now();
             // Half of the interval leaves time to try all members of a usual cluster.
             match timeout_at(expires, self.store.renew_lease(self.id, interval / 2)).await {
-                Ok(Ok(Some(_))) => *lock(&self.expires) = sent + self.ttl,
+                Ok(Ok(Some(_))) => {
+                    *lock(&self.expires) = sent + self.ttl;
+                    *lock(&self.cause) = None;
+                }
                 Ok(Ok(None)) | Err(_) => return,
                 Ok(Err(error)) => {
                     let lease = format!("{:x}", self.id);
                     tracing::debug!(%error, lease, "lease not renewed yet");
-                    if timeout_at(expires, sleep(BACKOFF)).await.is_err() {
+
+                    let is_rejected = !is_transient(&error);
+                    *lock(&self.cause) = is_rejected.then_some(error);
+                    let backoff = if is_rejected { REJECTED_BACKOFF } else { BACKOFF };
+                    if timeout_at(expires, sleep(backoff)).await.is_err() {
                         return;
                     }
                 }

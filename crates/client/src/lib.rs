@@ -119,3 +119,10 @@ pub mod cluster {
 pub mod tls {
     pub use balsa_sockets::tls::{CertFiles, TlsConfig, TlsError, TlsVersion};
 }
+
+// A program can keep each of these in a struct that its tasks share.
+const _: () = {
+    const fn is_shareable<T: Send + Sync>() {}
+    is_shareable::<(Client, kv::Watch, kv::Pages, cluster::Backup)>();
+    is_shareable::<(lease::LeaseGuard, lease::LockGuard, lease::ElectionObserver)>();
+};

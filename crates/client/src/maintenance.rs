@@ -7,6 +7,7 @@ use balsa_raft_core::{Index, NodeId, Term};
 use bytes::Bytes;
 use futures_util::TryStreamExt as _;
 use futures_util::stream::BoxStream;
+use tokio::sync::Mutex;
 
 use crate::Client;
 use crate::store::Store;
@@ -47,7 +48,10 @@ pub struct Status {
 
 /// A backup stream. Its chunks, concatenated, are a file in the format of `etcdctl snapshot save`.
 /// Dropping it cancels the backup.
-pub struct Backup(BoxStream<'static, Result<Bytes, Error>>);
+pub struct Backup {
+    /// The mutex only makes the stream `Sync`.
+    chunks: Mutex<BoxStream<'static, Result<Bytes, Error>>>,
+}
 
 impl fmt::Debug for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -63,7 +67,7 @@ impl Backup {
     /// If the member or the connection fails, or if no chunk was taken for a minute. The file is
     /// incomplete then.
     pub async fn next(&mut self) -> Result<Option<Bytes>, Error> {
-        self.0.try_next().await
+        self.chunks.get_mut().try_next().await
     }
 }
 
@@ -115,6 +119,7 @@ impl Maintenance<'_> {
     /// A member that cannot reach a leader backs up only what it has applied, and there is no error.
     /// To rule that out, call [`Client::read_barrier`] first.
     pub async fn backup(self) -> Result<Backup, Error> {
-        observed!(self.0, "maintenance", self.0.backup()).map(Backup)
+        observed!(self.0, "maintenance", self.0.backup())
+            .map(|chunks| Backup { chunks: Mutex::new(chunks) })
     }
 }

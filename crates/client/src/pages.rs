@@ -12,6 +12,7 @@ use balsa_kv_types::{
 use bytes::Bytes;
 use futures_util::Stream;
 use futures_util::future::BoxFuture;
+use tokio::sync::Mutex;
 
 use crate::Client;
 use crate::watch::Watch;
@@ -34,7 +35,8 @@ pub struct Pages {
     request: Option<RangeRequest>,
     /// The caller's limit on the keys of a page.
     max_keys: i64,
-    reading: Option<BoxFuture<'static, Result<RangeResponse, Error>>>,
+    /// The mutex only makes the future `Sync`.
+    reading: Option<Mutex<BoxFuture<'static, Result<RangeResponse, Error>>>>,
 }
 
 impl fmt::Debug for Pages {
@@ -57,7 +59,8 @@ impl Client {
     /// Reads a range in pages, in the order of the keys. All pages show the same revision: that of
     /// the request, or else the latest one at the time of the first page.
     ///
-    /// The request's `limit` is the most keys in one page. Without a limit, a page has about 8 MiB.
+    /// The request's `limit` is the most keys in one page. Without a limit, the client aims at 8 MiB,
+    /// judging by the page before. Set a limit if large values may follow many small ones.
     ///
     /// ```no_run
     /// # async fn run(client: balsa_client::Client) -> Result<(), balsa_client::Error> {
@@ -92,6 +95,10 @@ impl Client {
     ) -> Result<(RangeResponse, Watch), Error> {
         let request = request.into();
         let mut list = RangeRequest::new(request.range.clone());
+        if request.start_revision < 0 {
+            // This is what a watch returns.
+            return Err(KvError::Compacted.into());
+        }
         if request.start_revision > 0 {
             // The store is empty at revision 1, and revision 0 would mean the latest.
             list.revision = Revision(1).max(request.start_revision - 1);
@@ -149,11 +156,11 @@ impl Stream for Pages {
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let this = &mut *self;
         let Some(request) = &this.request else { return Poll::Ready(None) };
-        let reading = this
-            .reading
-            .get_or_insert_with(|| Box::pin(read_page(this.client.clone(), request.clone())));
+        let reading = this.reading.get_or_insert_with(|| {
+            Mutex::new(Box::pin(read_page(this.client.clone(), request.clone())))
+        });
 
-        let page = ready!(reading.as_mut().poll(context));
+        let page = ready!(reading.get_mut().as_mut().poll(context));
         this.reading = None;
         if let (Some(request), Ok(page)) = (this.request.take(), &page) {
             this.request = this.after(request, page);

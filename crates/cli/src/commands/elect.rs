@@ -73,7 +73,7 @@ async fn campaign(
             print_response(&Response::Get(own), settings.output)?;
             tokio::select! {
                 _ = signals.next() => Ok(()),
-                () = contender.until_lost() => {
+                _ = contender.until_lost() => {
                     Err(Failure::new(ExitKind::Error, "elect: session expired"))
                 }
             }

@@ -1,5 +1,6 @@
 //! `lease grant|revoke|timetolive|list|keep-alive`: creates, renews, shows and revokes leases.
 
+use std::cell::Cell;
 use std::ffi::OsString;
 
 use balsa_client::lease::RENEWALS_PER_TTL;
@@ -85,9 +86,16 @@ async fn keep_alive(globals: &GlobalFlags, words: &[OsString], once: bool) -> Re
     let mut servers = Servers::with_leader(&settings)?;
 
     // The TTL counts from the request, which is earlier than the start of the server's countdown.
-    let renew =
-        async |connection: Connection| Ok((Instant::now(), connection.renew_lease(id).await?));
-    let mut renewal = Some(servers.request(RequestKind::Idempotent, renew).await?);
+    let rejection = Cell::new(None);
+    let renew = async |connection: Connection| {
+        let sent = Instant::now();
+        let renewed = connection.renew_lease(id).await.map_err(Failure::from);
+        rejection.set(renewed.clone().err());
+        Ok((sent, renewed?))
+    };
+    // The last response says more than the timeout that has ended the retries.
+    let first = servers.request(RequestKind::Idempotent, renew).await;
+    let mut renewal = Some(first.map_err(|timeout| rejection.take().unwrap_or(timeout))?);
 
     while let Some((sent, renewed)) = renewal.filter(|(_, renewed)| renewed.ttl > 0) {
         let ttl = Duration::from_secs(renewed.ttl.unsigned_abs());

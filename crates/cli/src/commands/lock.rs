@@ -51,7 +51,7 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &LockArgs) -> Result<(), Fa
             print_response(&Response::Get(own), settings.output)?;
             tokio::select! {
                 _ = signals.next() => Ok(()),
-                () = contender.until_lost() => Err(expired()),
+                why = contender.until_lost() => Err(expired(why)),
             }
         }
         Ok(own) => run_command(command, &own, &contender, &mut signals).await,
@@ -86,9 +86,9 @@ async fn run_command(
                 let status = ended.map_err(|error| Failure::new(ExitKind::Error, error))?;
                 return process::check(status);
             }
-            () = contender.until_lost() => {
+            why = contender.until_lost() => {
                 end(&mut child).await;
-                return Err(expired());
+                return Err(expired(why));
             }
             signal = signals.next() => {
                 if signal == SignalKind::terminate() {
@@ -117,7 +117,7 @@ fn terminate(child: &Child) {
     }
 }
 
-fn expired() -> Failure {
+fn expired(why: &str) -> Failure {
     Failure::new(ExitKind::Error, "session expired")
-        .with_hint("the lease was not renewed in time: another process may hold the lock now")
+        .with_hint(format_args!("{why}: another process may hold the lock now"))
 }

@@ -1,6 +1,7 @@
 //! A process that waits for a lock or for leadership, or holds it. The lock is that of
 //! [`balsa_client`], so `kvctl`, `etcdctl` and programs with either client exclude each other.
 
+use balsa_client::Error;
 use balsa_client::lease::LockGuard;
 use balsa_proto::etcdserverpb::{RangeRequest, RangeResponse};
 use bytes::Bytes;
@@ -9,6 +10,7 @@ use tokio::time::Duration;
 use crate::connection::{RequestKind, Servers};
 use crate::failure::{ExitKind, Failure};
 use crate::settings::Settings;
+use crate::terminal::print_note;
 
 /// A process in the queue of a lock.
 pub(crate) struct Contender {
@@ -53,12 +55,18 @@ impl Contender {
             own = read => Some(own?).filter(|own| !own.kvs.is_empty()),
             () = self.guard.lost() => None,
         };
-        Ok(own.ok_or(balsa_client::Error::LockLost)?)
+        Ok(own.ok_or(Error::LockLost)?)
     }
 
-    /// Waits until the lock may be lost.
-    pub(crate) async fn until_lost(&self) {
+    /// Waits until the lock may be lost, and returns the reason.
+    pub(crate) async fn until_lost(&self) -> &'static str {
         self.guard.lost().await;
+        match self.guard.cause_of_loss() {
+            Some(Error::NotElected) => return "the key was deleted",
+            Some(error) => print_note(format_args!("renewal rejected: {}", error.message())),
+            None => {}
+        }
+        "the lease was not renewed in time"
     }
 
     /// Leaves the queue.

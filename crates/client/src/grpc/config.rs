@@ -29,7 +29,7 @@ pub struct Config {
     pub user: Option<(String, Password)>,
     /// A token that is used instead of a login.
     pub token: Option<String>,
-    /// Called with the cause whenever a watch begins to wait for a server.
+    /// Called with the cause whenever the watches begin to wait for a server.
     pub report_outage: fn(&CallError),
 }
 

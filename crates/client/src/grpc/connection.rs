@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
@@ -25,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tower_service::Service;
 
-use super::{CallError, Config, Target, root_cause};
+use super::{CallError, Config, RequestKind, Target, root_cause};
 
 /// The gRPC metadata that makes a request fail at once on a server that knows no leader.
 const REQUIRE_LEADER: HeaderName = HeaderName::from_static("hasleader");
@@ -69,7 +70,9 @@ struct Link {
     origin: Uri,
     endpoint: String,
     max_response_bytes: usize,
-    /// Cancelled once a request has got no response in time.
+    /// How many calls have got a response.
+    responses: AtomicU64,
+    /// Cancelled once no call has got a response for as long as one of them was willing to wait.
     unresponsive: CancellationToken,
 }
 
@@ -126,6 +129,7 @@ impl Connection {
             origin: target.origin.clone(),
             endpoint: target.name.clone(),
             max_response_bytes: target.config.max_response_bytes,
+            responses: AtomicU64::new(0),
             unresponsive: CancellationToken::new(),
         };
         Ok(Connection {
@@ -251,9 +255,31 @@ impl Connection {
         self.link.sender.is_closed()
     }
 
-    /// The token that is cancelled once a request on this connection has got no response in time.
-    pub(super) fn unresponsive(&self) -> &CancellationToken {
-        &self.link.unresponsive
+    /// How many calls have got a response.
+    pub(super) fn responses(&self) -> u64 {
+        self.link.responses.load(Ordering::Relaxed)
+    }
+
+    /// Declares the member unresponsive if [`Connection::responses`] is still `before`, and returns
+    /// whether it is. Its watches then move to another member, instead of waiting for a ping to fail.
+    ///
+    /// A member that responds to other calls is only busy. Moving its watches would add to the load.
+    pub(super) fn give_up_if_silent(&self, before: u64) -> bool {
+        let is_silent = self.responses() == before;
+        if is_silent {
+            self.link.unresponsive.cancel();
+        }
+        is_silent
+    }
+
+    /// Waits until the member is declared unresponsive.
+    pub(super) fn wait_until_unresponsive(&self) -> BoxFuture<'static, ()> {
+        Box::pin(self.link.unresponsive.clone().cancelled_owned())
+    }
+
+    /// The error of a request that got no response in time.
+    pub(super) fn timed_out(&self, kind: RequestKind) -> CallError {
+        CallError::TimedOut { endpoint: self.link.endpoint.clone(), kind }
     }
 }
 
@@ -292,6 +318,11 @@ impl Service<Request<Body>> for Connection {
         *request.uri_mut() = Uri::from_parts(uri).expect("a gRPC request has a path");
 
         let response = self.link.sender.clone().send_request(request);
-        Box::pin(async move { Ok(balsa_proto::without_details(response.await?.map(Body::new))) })
+        let link = Arc::clone(&self.link);
+        Box::pin(async move {
+            let response = response.await?;
+            link.responses.fetch_add(1, Ordering::Relaxed);
+            Ok(balsa_proto::without_details(response.map(Body::new)))
+        })
     }
 }

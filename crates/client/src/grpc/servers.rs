@@ -7,6 +7,7 @@
 use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use balsa_panics::lock;
@@ -51,6 +52,8 @@ pub struct Servers {
     requires_leader: bool,
     targets: Vec<Target>,
     state: Mutex<State>,
+    /// Whether the current outage has been reported.
+    is_reported: AtomicBool,
     /// Held by the one caller that connects and logs in for all of them.
     connecting: tokio::sync::Mutex<()>,
 }
@@ -94,6 +97,7 @@ impl Servers {
             requires_leader: false,
             targets,
             state: Mutex::new(state),
+            is_reported: AtomicBool::new(false),
             connecting: tokio::sync::Mutex::default(),
         })
     }
@@ -143,11 +147,15 @@ impl Servers {
         loop {
             let error = match self.connect(deadline).await {
                 Ok(connection) => {
+                    let responses = connection.responses();
                     let response = send(connection.clone());
                     let error = match timeout_at(deadline, response).await {
                         Ok(Ok(response)) => return Ok(response),
                         Ok(Err(error)) => error,
-                        Err(_) => timed_out(&connection, kind).into(),
+                        Err(_) => {
+                            connection.give_up_if_silent(responses);
+                            connection.timed_out(kind).into()
+                        }
                     };
 
                     if logins < MAX_LOGINS && error.is_login_error() && self.log_out(&connection) {
@@ -186,9 +194,9 @@ impl Servers {
         }
     }
 
-    /// Runs a small request that is safe to repeat. Whenever a server has not responded for
-    /// `patience`, the request is also sent to the next server. The first outcome counts, so a hung
-    /// server costs only that time, and a slow one can still succeed.
+    /// Runs a small request that is safe to repeat. Whenever a server has not responded to any
+    /// call for `patience`, the request is also sent to the next server. The first outcome counts, so
+    /// a hung server costs only that time, and a slow one can still succeed.
     pub(crate) async fn hedged_request<T, E: AttemptError, F: Future<Output = Result<T, E>>>(
         &self,
         patience: Duration,
@@ -196,7 +204,7 @@ impl Servers {
     ) -> Result<T, E> {
         let latest = Mutex::new(None);
         let send = |connection: Connection| {
-            *lock(&latest) = Some(connection.clone());
+            *lock(&latest) = Some((connection.clone(), connection.responses()));
             send(connection)
         };
 
@@ -212,10 +220,12 @@ impl Servers {
                 () = sleep(patience), if can_hedge => {}
             }
 
-            if let Some(silent) = lock(&latest).take() {
-                silent.unresponsive().cancel();
-                self.abandon(&silent);
+            let Some((connection, responses)) = lock(&latest).take() else { continue };
+            if connection.give_up_if_silent(responses) {
+                self.abandon(&connection);
                 others.push(Box::pin(self.request(RequestKind::Read, &send)));
+            } else {
+                *lock(&latest) = Some((connection.clone(), connection.responses()));
             }
         }
     }
@@ -266,6 +276,14 @@ impl Servers {
         state.login = Some(Login { token: connection.token.clone() });
         state.open = Some(connection.clone());
         Ok(connection)
+    }
+
+    /// Passes the first error of an outage to [`Config::report_outage`]. `None` ends the outage.
+    pub(super) fn report(&self, outage: Option<&CallError>) {
+        let was_reported = self.is_reported.swap(outage.is_some(), Ordering::Relaxed);
+        if let (Some(error), false) = (outage, was_reported) {
+            (self.config.report_outage)(error);
+        }
     }
 
     /// Stops using a connection, unless a concurrent request has already replaced it. The next
@@ -340,13 +358,4 @@ impl Servers {
 /// the sum cannot overflow.
 pub(super) fn deadline_in(limit: Duration) -> Instant {
     Instant::now() + limit.min(Duration::from_secs(365 * 24 * 60 * 60))
-}
-
-/// The error of a request that got no response in time. The watches on its connection then move to
-/// another server, instead of waiting for a ping to fail.
-pub(super) fn timed_out(connection: &Connection, kind: RequestKind) -> CallError {
-    if kind != RequestKind::Maintenance {
-        connection.unresponsive().cancel();
-    }
-    CallError::TimedOut { endpoint: connection.endpoint().to_owned(), kind }
 }

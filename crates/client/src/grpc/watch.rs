@@ -22,7 +22,7 @@ use tokio::time::{sleep, timeout_at};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
-use super::servers::{deadline_in, timed_out};
+use super::servers::deadline_in;
 use super::{
     CallError, Connection, RECONNECT_BACKOFF, RequestKind, RetryPolicy, Servers, is_login_error,
 };
@@ -38,15 +38,13 @@ pub struct Watcher {
     /// first change after its creation.
     next_revision: i64,
     stream: Option<OpenStream>,
-    /// Whether the current outage has been reported.
-    is_reported: bool,
 }
 
 struct OpenStream {
     connection: Connection,
     requests: mpsc::Sender<WatchRequest>,
     responses: Streaming<WatchResponse>,
-    /// Ready once another request on the connection has timed out.
+    /// Ready once other requests have found the member unresponsive.
     unresponsive: BoxFuture<'static, ()>,
 }
 
@@ -63,7 +61,7 @@ impl Watcher {
     /// Prepares a watch. It is created on a server by the first call of [`Watcher::next`].
     pub fn new(servers: Arc<Servers>, request: WatchCreateRequest) -> Watcher {
         let next_revision = request.start_revision;
-        Watcher { servers, request, next_revision, stream: None, is_reported: false }
+        Watcher { servers, request, next_revision, stream: None }
     }
 
     /// Waits for the next events, progress notification or cancellation (a response with `canceled`
@@ -100,10 +98,7 @@ impl Watcher {
         let outcome = self.receive().await;
         let outage =
             outcome.as_ref().err().filter(|error| error.retry_policy() != RetryPolicy::Never);
-        if let (Some(error), false) = (outage, self.is_reported) {
-            (self.servers.config().report_outage)(error);
-        }
-        self.is_reported = outage.is_some();
+        self.servers.report(outage);
         outcome
     }
 
@@ -119,7 +114,7 @@ impl Watcher {
         let response = tokio::select! {
             biased;
             response = stream.responses.message() => response.map_err(CallError::from),
-            () = &mut stream.unresponsive => Err(timed_out(&stream.connection, RequestKind::Read)),
+            () = &mut stream.unresponsive => Err(stream.connection.timed_out(RequestKind::Read)),
         };
         let error = match response {
             Ok(Some(response))
@@ -171,12 +166,12 @@ impl Watcher {
         let mut client = connection.watch();
         let error = match timeout_at(deadline, client.watch(ReceiverStream::new(queued))).await {
             Ok(Ok(responses)) => {
-                let unresponsive = Box::pin(connection.unresponsive().clone().cancelled_owned());
+                let unresponsive = connection.wait_until_unresponsive();
                 let responses = responses.into_inner();
                 return Ok(OpenStream { connection, requests, responses, unresponsive });
             }
             Ok(Err(status)) => status.into(),
-            Err(_) => timed_out(&connection, RequestKind::Read),
+            Err(_) => connection.timed_out(RequestKind::Read),
         };
         leave(&self.servers, &connection, &error);
         Err(error)

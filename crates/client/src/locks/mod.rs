@@ -16,7 +16,7 @@ pub use observer::ElectionObserver;
 use queue::LockKey;
 
 use crate::Client;
-use crate::leases::{BACKOFF, LeaseGuard};
+use crate::leases::{BACKOFF, LeaseGuard, REJECTED_BACKOFF};
 use crate::store::{Store, is_transient, repeat_if_interrupted};
 use crate::telemetry::observed;
 
@@ -108,7 +108,8 @@ impl Client {
 
         let store = Arc::clone(&self.store);
         let watched = lock_key.clone();
-        lease.lose_when(async move { wait_until_gone(&*store, &watched).await });
+        let ttl = lease.ttl();
+        lease.lose_when(async move { Some(wait_until_gone(&*store, &watched, ttl).await) });
         Ok(LockGuard { store: Arc::clone(&self.store), lock_key, lease })
     }
 }
@@ -131,7 +132,8 @@ impl LockGuard {
     }
 
     /// Waits until the lock may be lost: its key was deleted, its lease was revoked or could not be
-    /// renewed in time, or the embedded node has stopped.
+    /// renewed in time, or the embedded node has stopped. A guard is also lost if its cluster was
+    /// restored, or if its user has not been allowed to read the key for the TTL.
     ///
     /// The news of a deleted key takes a moment to arrive, and another client may hold the lock by
     /// then. Only [fencing](LockGuard::key) rules out two writers.
@@ -158,6 +160,14 @@ impl LockGuard {
     /// lease expires.
     pub async fn release(self) -> Result<(), Error> {
         observed!(self.store, "release", self.lease.revoke())
+    }
+
+    /// Why the guard is lost, if that is known: [`Error::NotElected`] if its key was deleted, or the
+    /// error with which a member has rejected its calls.
+    // For the messages of `kvctl`, and not part of the API.
+    #[doc(hidden)]
+    pub fn cause_of_loss(&self) -> Option<Error> {
+        self.lease.cause()
     }
 
     /// The second half of [`Client::campaign`]. It waits through outages, for as long as the lease
@@ -204,17 +214,35 @@ async fn enqueue(
     }
 }
 
-/// Returns once a lock key has been deleted, or can no longer be watched.
-async fn wait_until_gone(store: &dyn Store, lock_key: &LockKey) {
+/// Returns [`Error::NotElected`] once a lock key has been deleted, or the error because of which it
+/// can no longer be watched.
+///
+/// If the user may not read the key, for example while its password is being changed, the guard
+/// waits for up to `ttl`, as it does during an outage.
+async fn wait_until_gone(store: &dyn Store, lock_key: &LockKey, ttl: Duration) -> Error {
     let mut revision = lock_key.revision;
+    let mut denied_since = None;
     loop {
         let deletion = || queue::wait_for_deletion(store, lock_key.key.clone(), revision + 1);
-        if until_done(store, deletion).await != Ok(false) {
-            return;
+        match until_done(store, deletion).await {
+            Ok(true) => return Error::NotElected,
+            Ok(false) => {}
+            Err(error) if error.auth().is_some() => sleep(REJECTED_BACKOFF).await,
+            Err(error) => return error,
         }
+
         match until_done(store, || queue::read(store, lock_key)).await {
-            Ok((now, Some(_))) => revision = now,
-            Ok((_, None)) | Err(_) => return,
+            Ok((now, Some(_))) => {
+                revision = now;
+                denied_since = None;
+            }
+            Ok((_, None)) => return Error::NotElected,
+            Err(error) => {
+                let since = *denied_since.get_or_insert_with(|| store.now());
+                if error.auth().is_none() || store.now() >= since + ttl {
+                    return error;
+                }
+            }
         }
     }
 }

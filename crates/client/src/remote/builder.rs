@@ -63,12 +63,14 @@ impl Client {
     }
 
     /// Prepares a client of the members at these endpoints, such as `10.0.0.1:2379`,
-    /// `https://host:2379` or `unix:///path`.
+    /// `https://host:2379` or `unix:///path`. An item may also list several, separated by commas.
     ///
     /// List all members. The client uses one at a time: at first the earliest in the list that
     /// responds, and after a failure the next one.
     pub fn builder(endpoints: impl IntoIterator<Item = impl ToString>) -> ClientBuilder {
-        let endpoints = endpoints.into_iter().map(|endpoint| endpoint.to_string().trim().into());
+        let lists: Vec<String> = endpoints.into_iter().map(|list| list.to_string()).collect();
+        let endpoints = lists.iter().flat_map(|list| list.split(',')).map(str::trim);
+        let endpoints = endpoints.filter(|endpoint| !endpoint.is_empty()).map(str::to_owned);
         let config = Config { endpoints: endpoints.collect(), ..Config::default() };
         ClientBuilder { config, tls: None }
     }

@@ -103,7 +103,9 @@ fn from_status(status: Box<Status>) -> Error {
 }
 
 fn is_turned_away(status: &Status) -> bool {
-    TURNED_AWAY.iter().any(|known| status.message().starts_with(known))
+    // An endpoint that is not a client port implements none of the calls.
+    status.code() == Code::Unimplemented
+        || TURNED_AWAY.iter().any(|known| status.message().starts_with(known))
 }
 
 /// Whether the member has given up on the call, as etcd does when it stops.
@@ -124,6 +126,7 @@ mod tests {
         for (error, is_certain) in [
             (Status::unavailable("etcdserver: no leader").into(), true),
             (Status::unknown("raft proposal dropped").into(), true),
+            (Status::unimplemented("").into(), true),
             (CallError::NotSent("closed".to_owned()), true),
             (login(Status::unavailable("etcdserver: request timed out")), true),
             (Status::unavailable("etcdserver: request timed out").into(), false),

@@ -8,6 +8,7 @@ mod starting;
 mod watch;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -28,7 +29,7 @@ use tonic::{Response, Status};
 
 pub use builder::{ClientBuilder, ConnectError};
 use errors::Failure;
-use starting::StartingWatches;
+use starting::{StartingWatches, Turns};
 
 use crate::grpc::{CallError, Config, Connection, RECONNECT_BACKOFF, RequestKind, Servers};
 use crate::store::{Admin, Changes, Store, is_transient};
@@ -48,6 +49,9 @@ struct Remote {
     servers: Arc<Servers>,
     runtime: Handle,
     starting: StartingWatches,
+    turns: Arc<Turns>,
+    /// The store's revision at the last read.
+    last_read: AtomicI64,
     /// Held for [`LEASE_POLL_GAP`] before each poll of a lease.
     lease_polls: Mutex<()>,
 }
@@ -63,6 +67,8 @@ impl Remote {
             servers,
             runtime: Handle::current(),
             starting: StartingWatches::default(),
+            turns: Arc::default(),
+            last_read: AtomicI64::new(0),
             lease_polls: Mutex::default(),
         }
     }
@@ -108,8 +114,9 @@ impl Remote {
         keys: bool,
     ) -> Result<Option<wire::LeaseTimeToLiveResponse>, Error> {
         let request = wire::LeaseTimeToLiveRequest { id: lease.0, keys };
-        let send = async |to: Connection, request| to.lease().lease_time_to_live(request).await;
-        let response = self.call(RequestKind::Read, request, send).await?;
+        let attempt =
+            |to: Connection| message(async move { to.lease().lease_time_to_live(request).await });
+        let response = self.servers.hedged_request(READ_PATIENCE, attempt).await?;
         Ok((response.granted_ttl > 0).then_some(response))
     }
 }
@@ -150,7 +157,9 @@ impl Store for Remote {
     ) -> Result<RangeResponse, Error> {
         let serializable = consistency == Consistency::Serializable;
         let request = wire::RangeRequest { serializable, ..range_message(&request) };
-        read(&self.servers, request).await.map(responses::range)
+        let response = responses::range(read(&self.servers, request).await?);
+        self.last_read.store(response.revision.0, Ordering::Relaxed);
+        Ok(response)
     }
 
     async fn put(&self, request: PutRequest) -> Result<PutResponse, Error> {

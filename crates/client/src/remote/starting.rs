@@ -1,7 +1,11 @@
-//! Makes a client's writes wait for the watches that it has created before them.
+//! Coordinates the watches of one client while they start or resume.
 //!
 //! [`Client::watch`](crate::Client::watch) returns at once, but a remote watch learns its first
-//! revision only a round trip later. A write that overtook that round trip would be missed.
+//! revision only a round trip later. A write that overtook that round trip would be missed, so writes
+//! wait for the [`StartingWatches`].
+//!
+//! After a failover, all watches resume at the same moment. They take [`Turns`], so that lease
+//! renewals and other calls do not queue behind thousands of their requests.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -10,7 +14,25 @@ use std::time::Duration;
 
 use balsa_kv_types::{Error, SharedError};
 use tokio::sync::watch::Sender;
+use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
+
+/// How many watches send requests to start or resume at the same time.
+const CONCURRENT_STARTS: usize = 64;
+
+/// The turns of watches that start or resume.
+#[derive(Debug)]
+pub(super) struct Turns {
+    pub permits: Semaphore,
+    /// Tells the waiting watches that one with a turn has found no member with a leader.
+    pub outage: Notify,
+}
+
+impl Default for Turns {
+    fn default() -> Turns {
+        Turns { permits: Semaphore::new(CONCURRENT_STARTS), outage: Notify::new() }
+    }
+}
 
 /// The watches that do not know their first revision yet.
 #[derive(Debug, Default)]

@@ -20,9 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::errors::{Failure, from_cancel_reason};
-use super::starting::StartGuard;
+use super::starting::{StartGuard, Turns};
 use super::{Remote, read, responses};
-use crate::grpc::{AttemptError as _, RECONNECT_BACKOFF, RetryPolicy, Servers, Watcher};
+use crate::grpc::{AttemptError as _, CallError, RECONNECT_BACKOFF, RetryPolicy, Servers, Watcher};
 use crate::store::{Change, Changes, PROGRESS_INTERVAL, is_transient};
 
 /// How many responses wait for the program.
@@ -63,8 +63,11 @@ struct WatchTask {
     owes_progress: bool,
     /// Set until a watch from now on knows its first revision.
     starting: Option<StartGuard>,
-    /// The header with the highest revision so far.
-    newest: Option<wire::ResponseHeader>,
+    turns: Arc<Turns>,
+    /// The id of the cluster, once it has responded.
+    cluster: Option<u64>,
+    /// The highest revision that the cluster is known to have had.
+    known_revision: i64,
     last_event: Option<Event>,
     queue: mpsc::Sender<Result<Change, Error>>,
     controls: Arc<Controls>,
@@ -98,7 +101,13 @@ pub(super) fn start(remote: &Remote, request: WatchRequest) -> RemoteChanges {
         notifies_progress: progress_notify,
         owes_progress: false,
         starting: (start_revision == Revision::NONE).then(|| remote.starting.add()),
-        newest: None,
+        turns: Arc::clone(&remote.turns),
+        cluster: None,
+        // A watch may start in the future. But if it continues a read, that read's revision existed.
+        known_revision: start_revision
+            .0
+            .saturating_sub(1)
+            .min(remote.last_read.load(Ordering::Relaxed)),
         last_event: None,
         queue: sender,
         controls: Arc::clone(&controls),
@@ -145,8 +154,28 @@ impl WatchTask {
         }
     }
 
-    /// Passes on the responses of one stream. Returns `Ok` if the watch can resume on another one.
+    /// Opens a stream, and passes on its responses. Returns `Ok` if the watch can resume on another
+    /// one.
     async fn follow(&mut self) -> Result<(), Error> {
+        let turn = self.turns.permits.acquire().await;
+        let created = self.watcher.try_next().await;
+        drop(turn);
+        let created = match created {
+            Ok(created) => created,
+            Err(error) => return interrupted(error).await,
+        };
+
+        // The member either lags, or belongs to a restored cluster.
+        let revision = responses::revision(created.header);
+        if !created.canceled && revision < self.known_revision {
+            Box::pin(self.check_until_done()).await?;
+        }
+        if let Some(change) = self.accept(created)?
+            && !self.deliver(change).await
+        {
+            return Ok(());
+        }
+
         let interval =
             if self.notifies_progress { PROGRESS_INTERVAL } else { IDLE_PROGRESS_INTERVAL };
         let mut timer =
@@ -175,18 +204,12 @@ impl WatchTask {
                     timer.as_mut().reset(Instant::now() + next);
                     continue;
                 }
-                response = self.watcher.try_next() => response.map_err(Failure::from),
+                response = self.watcher.try_next() => response,
             };
 
             let response = match response {
                 Ok(response) => response,
-                Err(failure) if failure.retry_policy() == RetryPolicy::Never => {
-                    return Err(failure.into());
-                }
-                Err(_) => {
-                    sleep(RECONNECT_BACKOFF).await;
-                    return Ok(());
-                }
+                Err(error) => return interrupted(error).await,
             };
 
             is_idle &= response.events.is_empty();
@@ -208,11 +231,10 @@ impl WatchTask {
         }
 
         let header = response.header.unwrap_or_default();
-        let newest = self.newest.get_or_insert(header);
-        if header.cluster_id != newest.cluster_id {
+        if *self.cluster.get_or_insert(header.cluster_id) != header.cluster_id {
             return Err(Error::HistoryChanged);
         }
-        newest.revision = newest.revision.max(header.revision);
+        self.known_revision = self.known_revision.max(header.revision);
 
         if !response.events.is_empty() {
             let events: Vec<Event> = response.events.into_iter().map(responses::event).collect();
@@ -257,12 +279,25 @@ impl WatchTask {
 
     /// Repeats [`WatchTask::check`] through an outage, unless the watch requires a leader.
     async fn check_until_done(&mut self) -> Result<(), Error> {
+        let turns = Arc::clone(&self.turns);
+        let controls = Arc::clone(&self.controls);
+        let requires_leader = || controls.requires_leader.load(Ordering::Relaxed);
+
+        let mut turn = std::pin::pin!(turns.permits.acquire());
+        let _turn = loop {
+            tokio::select! {
+                biased;
+                turn = &mut turn => break turn,
+                () = turns.outage.notified() => if requires_leader() { return Err(Error::NoLeader) },
+            }
+        };
+
         loop {
             match self.check().await {
-                Err(error) if is_transient(&error) => {}
+                Err(error) if is_transient(&error) => turns.outage.notify_waiters(),
                 outcome => return outcome,
             }
-            if self.controls.requires_leader.load(Ordering::Relaxed) {
+            if requires_leader() {
                 return Err(Error::NoLeader);
             }
             sleep(RECONNECT_BACKOFF).await;
@@ -299,13 +334,21 @@ impl WatchTask {
         let request = wire::RangeRequest { key, count_only: true, ..wire::RangeRequest::default() };
         let latest = read(&self.servers, request).await?.header.unwrap_or_default();
 
-        match self.newest.replace(latest) {
-            Some(seen)
-                if seen.cluster_id != latest.cluster_id || seen.revision > latest.revision =>
-            {
-                Err(Error::HistoryChanged)
-            }
-            _ => Ok(latest),
+        let cluster = *self.cluster.get_or_insert(latest.cluster_id);
+        if latest.cluster_id != cluster || latest.revision < self.known_revision {
+            return Err(Error::HistoryChanged);
         }
+        self.known_revision = latest.revision;
+        Ok(latest)
     }
+}
+
+/// Backs off after a stream has failed. Returns the error if another stream would fail too.
+async fn interrupted(error: CallError) -> Result<(), Error> {
+    let failure = Failure::from(error);
+    if failure.retry_policy() == RetryPolicy::Never {
+        return Err(failure.into());
+    }
+    sleep(RECONNECT_BACKOFF).await;
+    Ok(())
 }

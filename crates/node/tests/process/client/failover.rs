@@ -255,6 +255,14 @@ async fn without_a_quorum_a_write_certainly_fails_and_stale_reads_work() {
     assert_eq!(soon(patient.next()).await.expect("an event").expect("resume").kv.key, "later");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_peer_port_in_a_list_of_endpoints_is_skipped() {
+    let cluster = Cluster::start(1, &[]).await;
+    let list = format!("{}, {},\n", cluster.peer_url(0), cluster.endpoints()[0]);
+    let client = Client::builder([list]).request_timeout(STEP_TIMEOUT).connect().await;
+    client.expect("connect").put("k", "v").await.expect("put");
+}
+
 #[tokio::test]
 async fn a_client_that_cannot_connect_says_why() {
     let address = ports::address();

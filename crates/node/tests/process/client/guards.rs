@@ -77,5 +77,6 @@ async fn kvctl_and_the_client_exclude_each_other_and_kvctl_notices_a_deleted_key
 
     run(&endpoint, "del job/ --prefix");
     assert_eq!(waiter.wait().code(), Some(1));
-    assert!(waiter.errors().contains("Error: session expired\n"), "{}", waiter.errors());
+    let errors = waiter.errors();
+    assert!(errors.contains("Error: session expired\nkvctl: the key was deleted"), "{errors}");
 }

@@ -1,8 +1,9 @@
 //! The remote client with passwords and certificates that change.
 
 use std::fs;
+use std::time::Duration;
 
-use balsa_client::auth::AuthError;
+use balsa_client::auth::{Access, AuthError};
 use balsa_client::kv::KeyRange;
 use balsa_client::tls::TlsConfig;
 use balsa_client::{Client, ConnectError};
@@ -12,7 +13,7 @@ use balsa_testkit::process::auth::{HS256, start_with_users, unstarted};
 use balsa_testkit::process::certificates::Ca;
 use balsa_testkit::wait::{STEP_TIMEOUT, until};
 
-use super::suite::soon;
+use super::suite::{LONG_TTL, soon};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_logs_in_again_with_its_new_password() {
@@ -48,6 +49,45 @@ async fn a_client_logs_in_again_with_its_new_password() {
             assert_eq!(soon(watch.next()).await.expect("an event").expect("resume").kv.key, key);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lock_outlasts_a_password_file_that_is_updated_late() {
+    let mut cluster = unstarted(&balsa(), 1, "");
+    start_with_users(&mut cluster).await;
+    let builder = Client::builder(cluster.endpoints()).request_timeout(STEP_TIMEOUT);
+    let file = cluster.directory().join("password");
+    fs::write(&file, "pw").expect("write file");
+    let ann =
+        builder.clone().user_with_password_file("ann", &file).connect().await.expect("log in");
+    let lock = ann.lock("app/lock", LONG_TTL).await.expect("lock");
+
+    let root = builder.user("root", "pw").connect().await.expect("log in");
+    root.auth().change_password("ann", "new").await.expect("change the password");
+    until("a rejected login", async || {
+        lock.is_lost() || cluster.log(0).contains("invalid authentication")
+    })
+    .await;
+    fs::write(&file, "new").expect("write file");
+    until("a login", async || ann.read_barrier().await).await;
+    assert!(!lock.is_lost());
+
+    root.delete(lock.key().clone()).await.expect("delete");
+    soon(lock.lost()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_guard_that_may_renew_but_not_read_is_lost() {
+    let mut cluster = unstarted(&balsa(), 1, "");
+    start_with_users(&mut cluster).await;
+    let builder = Client::builder(cluster.endpoints()).request_timeout(STEP_TIMEOUT);
+    let ann = builder.clone().user("ann", "pw").connect().await.expect("log in");
+    let lock = until("the lock", async || ann.lock("app/lock", Duration::from_secs(2)).await).await;
+
+    let root = builder.user("root", "pw").connect().await.expect("log in");
+    let keys = KeyRange::prefix("app/");
+    root.auth().grant_permission("app", Access::Write, keys).await.expect("replace a permission");
+    soon(lock.lost()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,7 +1,9 @@
 //! Remote watches that fall behind, or whose cluster goes back in time.
 
-use balsa_client::Error;
-use balsa_client::kv::{KeyRange, KvError};
+use std::time::Duration;
+
+use balsa_client::kv::{KeyRange, KvError, Watch, WatchRequest};
+use balsa_client::{Client, Error};
 use balsa_testkit::process::Cluster;
 use balsa_testkit::wait::until;
 
@@ -24,8 +26,7 @@ async fn a_watch_ends_if_its_cluster_has_another_history() {
         let hidden = cluster.tls_endpoint(0);
         cluster.add_flags(0, &format!("--listen-client-urls=http://{hidden}"));
         cluster.spawn().expect("start node");
-        let writer =
-            until("the node", async || balsa_client::Client::connect([&hidden]).await).await;
+        let writer = until("the node", async || Client::connect([&hidden]).await).await;
         for _ in 0..new_writes {
             until("a put", async || writer.put("k", "new").await).await;
         }
@@ -34,6 +35,69 @@ async fn a_watch_ends_if_its_cluster_has_another_history() {
         cluster.start_all().await;
 
         assert_eq!(soon(watch.next()).await, Some(Err(Error::HistoryChanged)), "{new_writes}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_that_continues_a_read_of_another_history_ends() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let client = connect(&cluster, &[0]).await;
+    client.put("k", "old").await.expect("put");
+    let start_revision = client.get("k").await.expect("get").expect("the key").mod_revision + 1;
+
+    wipe(&mut cluster, 0);
+    let request = WatchRequest { start_revision, ..KeyRange::single("k").into() };
+    let mut watch = client.watch(request).expect("watch");
+    cluster.start_all().await;
+    assert_eq!(soon(watch.next()).await, Some(Err(Error::HistoryChanged)));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn more_watches_than_turns_resume_or_report_the_outage() {
+    let mut cluster = Cluster::start(1, &[]).await;
+    let builder = Client::builder(cluster.endpoints()).request_timeout(Duration::from_secs(1));
+    let client = until("a client", async || builder.clone().connect().await).await;
+    let watch = |_| client.watch(KeyRange::single("k")).expect("watch");
+    let patient: Vec<_> = (0..200).map(watch).collect();
+    let impatient: Vec<_> = (0..200).map(watch).map(Watch::require_leader).collect();
+    until("the watches", async || client.read_barrier().await).await;
+
+    cluster.kill_node(0);
+    for mut watch in impatient {
+        assert_eq!(soon(watch.next()).await, Some(Err(Error::NoLeader)));
+    }
+    cluster.start_all().await;
+    until("a put", async || client.put("k", "v").await).await;
+    for mut watch in patient {
+        assert_eq!(soon(watch.next()).await.expect("an event").expect("resume").kv.mod_revision, 2);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes half a minute; run by `make test-long`"]
+async fn a_lock_outlasts_the_start_and_the_failover_of_many_watches() {
+    let mut cluster = Cluster::start_stable(3, &[]).await;
+    let client = connect(&cluster, &[0, 1, 2]).await;
+    let lock = client.lock("job", Duration::from_secs(5)).await.expect("lock");
+    let watch = |_| client.watch(KeyRange::single("k")).expect("watch");
+    let mut watches: Vec<_> = (0..20_000).map(watch).collect();
+
+    for kills in [false, true] {
+        if kills {
+            let member = client.maintenance().member_status().await.expect("status").member;
+            for node in 0..3 {
+                if cluster.id(node).await == member.0 {
+                    cluster.kill_node(node);
+                }
+            }
+            client.read_barrier().await.expect("reconnect");
+        }
+        let revision = client.put("k", "v").await.expect("put").revision;
+        for watch in &mut watches {
+            let event = soon(watch.next()).await.expect("an event").expect("resume");
+            assert_eq!(event.kv.mod_revision, revision);
+        }
+        assert!(!lock.is_lost());
     }
 }
 
