@@ -243,6 +243,9 @@ pub struct Backend {
     accounts: Arc<Accounts>,
     /// How many copies of a response exist while it is being sent.
     copies: u64,
+    /// Whether a server reports [`MeteredResponse::took`]. An embedded client times its whole call
+    /// instead.
+    is_timed: bool,
 }
 
 impl fmt::Debug for Backend {
@@ -378,7 +381,7 @@ impl Backend {
     pub(crate) fn for_node(inner: Arc<Inner>) -> Backend {
         let identity = Identity::from(Caller::Node);
         let accounts = Arc::clone(&inner.own_accounts);
-        Backend { inner, identity: Arc::new(identity), accounts, copies: 1 }
+        Backend { inner, identity: Arc::new(identity), accounts, copies: 1, is_timed: false }
     }
 
     /// Returns a backend that charges its use of memory and threads to `accounts`.
@@ -387,7 +390,7 @@ impl Backend {
     pub fn with_accounts(&self, accounts: Arc<Accounts>, copies: u64) -> Backend {
         let inner = Arc::clone(&self.inner);
         let identity = Arc::clone(&self.identity);
-        Backend { inner, identity, accounts, copies }
+        Backend { inner, identity, accounts, copies, is_timed: true }
     }
 
     /// The resources that the clients of this node share.

@@ -21,6 +21,8 @@
 //! other programs. Instead, they yield explicitly while this member has writes in flight; see
 //! [`Inner::yielding`].
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -61,7 +63,8 @@ pub struct MeteredResponse<T> {
     pub response: T,
     /// The memory permit for the response and its copies. Keep it until the response is sent.
     pub memory: Permit,
-    /// How long reading or applying took, without the time in queues.
+    /// How long reading or applying took, without the time in queues. For a read of a few keys,
+    /// this is measured only on a backend from [`Backend::with_accounts`].
     pub took: Duration,
 }
 
@@ -96,7 +99,7 @@ impl Backend {
     /// Those of [`balsa_client::Client::range`].
     pub async fn serve_range(
         &self,
-        request: RangeRequest,
+        mut request: RangeRequest,
         consistency: Consistency,
     ) -> Result<MeteredResponse<RangeResponse>, Error> {
         check_range(&request)?;
@@ -104,21 +107,26 @@ impl Backend {
         if consistency == Consistency::Linearizable {
             self.read_barrier().await?;
         }
-        let needs = [RequiredPermission::Keys(Access::Read, request.range.clone())];
 
         // Only single keys are read on the caller's task. Even a scan that finds few keys may skip
         // many tombstones, so it must not run on a thread that serves connections.
         if request.range.is_single() {
             let view = self.inner.reader.view();
+            // Lend the key to the check, because the first clone of a key allocates.
+            let needs = [RequiredPermission::Keys(Access::Read, request.range)];
             self.authorize_on(&view, &needs)?;
+            let [RequiredPermission::Keys(_, range)] = needs else { unreachable!("it has keys") };
+            request.range = range;
+
             if let Some(result) = self.read_inline(|meter| Some(view.range_within(&request, meter)))
             {
                 return result;
             }
         }
 
+        let needs = vec![RequiredPermission::Keys(Access::Read, request.range.clone())];
         let read = move |view: &KvView, meter: &mut Meter| Ok(view.range_within(&request, meter)?);
-        Box::pin(self.read_authorized(needs.into(), read)).await
+        Box::pin(self.read_authorized(needs, read)).await
     }
 
     /// Reads on the caller's task. Returns `None` if `read` returns `None`, or if the response
@@ -128,9 +136,9 @@ impl Backend {
         read: impl FnOnce(&mut Meter) -> Option<Result<T, ReadError>>,
     ) -> Option<Result<MeteredResponse<T>, Error>> {
         let mut meter = self.meter(self.accounts.responses.empty_permit());
-        let start = Instant::now();
+        let start = self.is_timed.then(Instant::now);
         let result = read(&mut meter).filter(|_| meter.is_covered())?;
-        let took = start.elapsed();
+        let took = start.map_or(Duration::ZERO, |start| start.elapsed());
 
         let memory = meter.finish();
         let metered = result.map(|response| MeteredResponse { response, memory, took });
@@ -169,16 +177,26 @@ impl Backend {
     ///
     /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn read_barrier(&self) -> Result<(), Error> {
-        let start = Instant::now();
+        // Only a read that has to wait can be slow.
+        let mut start = None;
+        let mut read_index = pin!(self.inner.replica.read_index());
+        let result = poll_fn(|context| {
+            let result = read_index.as_mut().poll(context);
+            if result.is_pending() {
+                start.get_or_insert_with(Instant::now);
+            }
+            result
+        })
+        .await;
+
         let counters = &self.inner.read_indexes;
-        let result = self.inner.replica.read_index().await;
-        if start.elapsed() > SLOW_READ_INDEX {
+        if start.is_some_and(|start| start.elapsed() > SLOW_READ_INDEX) {
             counters.slow.fetch_add(1, Ordering::Relaxed);
         }
         if result.is_err() {
             counters.failed.fetch_add(1, Ordering::Relaxed);
         }
-        Ok(result.map_err(from_raft)?)
+        result.map_err(from_raft)
     }
 
     /// Like [`Backend::scan`], but authorizes the read against the state that it reads.

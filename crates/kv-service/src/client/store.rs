@@ -16,7 +16,7 @@ use balsa_kv_statemachine::{
 };
 use balsa_raft_core::{MemberStatus, NodeId};
 use bytes::Bytes;
-use futures_util::stream;
+use futures_util::{TryFutureExt as _, stream};
 use tokio::time::Instant;
 
 use super::changes::LocalChanges;
@@ -29,12 +29,13 @@ const COMPACTION_POLL: Duration = Duration::from_millis(10);
 
 #[async_trait]
 impl Store for Backend {
-    async fn range(
-        &self,
+    // An `async fn` would keep one more copy of the request, which makes its future slow to allocate.
+    fn range<'a: 'call, 'call>(
+        &'a self,
         request: RangeRequest,
         consistency: Consistency,
-    ) -> Result<RangeResponse, Error> {
-        Ok(self.serve_range(request, consistency).await?.response)
+    ) -> BoxFuture<'call, Result<RangeResponse, Error>> {
+        Box::pin(self.serve_range(request, consistency).map_ok(|metered| metered.response))
     }
 
     async fn put(&self, request: PutRequest) -> Result<PutResponse, Error> {

@@ -17,6 +17,7 @@ use balsa_raft_net::TraceContext;
 use opentelemetry::Context;
 use opentelemetry::trace::{SpanContext, Status, TraceContextExt as _, TraceFlags, TraceState};
 use tracing::field::Empty;
+use tracing::level_filters::LevelFilter;
 use tracing::{Instrument as _, Level};
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
@@ -34,7 +35,13 @@ pub struct Trace {
 impl Trace {
     /// The trace of the current `tracing` span. Returns `None` if there is no such span, if the
     /// subscriber has no `tracing-opentelemetry` layer, or if the trace is not sampled.
+    #[inline]
     pub fn current() -> Option<Trace> {
+        // Without any subscriber, this is much quicker than asking for the current span.
+        (LevelFilter::current() != LevelFilter::OFF).then(Trace::of_current_span).flatten()
+    }
+
+    fn of_current_span() -> Option<Trace> {
         let span = tracing::Span::current();
         if span.is_disabled() {
             return None;
