@@ -131,7 +131,12 @@ pub(crate) fn code(error: &Error) -> Code {
         | Error::Stopped => Code::Unavailable,
         // This code makes etcd's client retry a read on another member, whose disk may be healthy.
         Error::Storage(_) => Code::Unavailable,
-        Error::Internal(_) => Code::Internal,
+        // Of these, a node returns only the first. The others are those of a remote client.
+        Error::Internal(_)
+        | Error::Unreachable(_)
+        | Error::ConnectionLost(_)
+        | Error::Remote(_)
+        | Error::HistoryChanged => Code::Internal,
         _ => Code::Unknown,
     }
 }

@@ -43,11 +43,11 @@
 //! ```
 //! use std::sync::Arc;
 //!
-//! use balsa_kv_statemachine::raft_core::{Entry, EntryKind, Index, Membership, NodeId, SnapshotMeta, Term};
-//! use balsa_kv_statemachine::raft_storage::RawStateMachine;
-//! use balsa_kv_statemachine::raft_storage::memory::{MemoryDisk, MemoryState};
-//! use balsa_kv_statemachine::{KeyRange, KvStateMachine, Operation, PutRequest, RangeRequest};
-//! use balsa_kv_statemachine::{Revision, codec};
+//! use balsa_kv_statemachine::raft_core::{Entry, EntryKind, Index, Membership, NodeId,
+//! SnapshotMeta, Term}; use balsa_kv_statemachine::raft_storage::RawStateMachine; use
+//! balsa_kv_statemachine::raft_storage::memory::{MemoryDisk, MemoryState}; use
+//! balsa_kv_statemachine::{KeyRange, KvStateMachine, Operation, PutRequest, RangeRequest}; use
+//! balsa_kv_statemachine::{Revision, codec};
 //!
 //! let store = Arc::new(MemoryState::open(&MemoryDisk::new(), &KvStateMachine::KEYSPACES)?);
 //! let bootstrap = SnapshotMeta::bootstrap(Membership::from_voters([NodeId(1)]));

@@ -74,8 +74,9 @@ impl Node {
     }
 
     /// Stops the node gracefully: ends all watches, completes the releases of the guards that were
-    /// dropped, transfers leadership if this node is the leader, responds to all waiting callers, makes the state durable and closes the connections.
-    /// Takes a second or two, or up to seven if large reads are in progress.
+    /// dropped, transfers leadership if this node is the leader, responds to all waiting callers,
+    /// makes the state durable and closes the connections. Takes a second or two, or up to seven if
+    /// large reads are in progress.
     ///
     /// # Errors
     ///

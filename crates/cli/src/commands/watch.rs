@@ -349,7 +349,7 @@ mod tests {
         let settings =
             Settings::resolve(&GlobalFlags::default()).expect("resolve default settings");
         let watcher = request(line, range).and_then(|request| request.watcher(&settings));
-        watcher.err().expect("malformed line is rejected").message().to_owned()
+        watcher.expect_err("malformed line is rejected").message().to_owned()
     }
 
     #[test]

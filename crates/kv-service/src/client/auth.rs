@@ -364,11 +364,11 @@ fn detail(operation: &Operation) -> String {
 }
 
 impl Backend {
-    /// Like [`Auth::users`], but also returns the memory permit for the response.
+    /// Like [`balsa_client::auth::Auth::users`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
-    /// Those of [`Auth::users`].
+    /// Those of [`balsa_client::auth::Auth::users`].
     pub async fn serve_users(&self) -> Result<MeteredResponse<Vec<String>>, Error> {
         self.read_barrier().await?;
         let read = |view: &KvView, meter: &mut Meter| {
@@ -377,11 +377,11 @@ impl Backend {
         self.read_authorized(vec![RequiredPermission::Root], read).await
     }
 
-    /// Like [`Auth::roles`], but also returns the memory permit for the response.
+    /// Like [`balsa_client::auth::Auth::roles`], but also returns the memory permit for the response.
     ///
     /// # Errors
     ///
-    /// Those of [`Auth::roles`].
+    /// Those of [`balsa_client::auth::Auth::roles`].
     pub async fn serve_roles(&self) -> Result<MeteredResponse<Vec<String>>, Error> {
         self.read_barrier().await?;
         let read = |view: &KvView, meter: &mut Meter| {

@@ -153,13 +153,12 @@ impl Backend {
                 has_room
             })
         };
-        Ok(self
-            .inner
+        self.inner
             .runtime
             .spawn_blocking(run)
             .await
             .map_err(|_| Error::Stopped)?
-            .map_err(storage_error)?)
+            .map_err(storage_error)
     }
 
     /// Whether the disk has `bytes` of free space for the next step of a defragmentation.

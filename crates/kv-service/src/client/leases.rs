@@ -76,8 +76,8 @@ impl Backend {
         self.read_authorized(vec![RequiredPermission::AllLeaseKeys], read).await
     }
 
-    /// Like [`balsa_client::Client::lease_keys`], but also returns the memory permit for the response. This reads
-    /// the local state, which may be stale.
+    /// Like [`balsa_client::Client::lease_keys`], but also returns the memory permit for the
+    /// response. This reads the local state, which may be stale.
     ///
     /// # Errors
     ///

@@ -42,8 +42,7 @@ impl<'a> Cluster<'a> {
     /// If the disk cannot be read.
     pub fn known_members(self) -> Result<Vec<MemberStatus>, Error> {
         let inner = &self.backend.inner;
-        Ok(members(&inner.reader.view(), &inner.replica.status().membership)
-            .map_err(storage_error)?)
+        members(&inner.reader.view(), &inner.replica.status().membership).map_err(storage_error)
     }
 
     /// Adds a voter with these peer URLs, such as `http://10.0.0.4:2380`. Start the new member

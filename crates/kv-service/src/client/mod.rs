@@ -487,7 +487,8 @@ impl Backend {
         }))
     }
 
-    /// Like [`balsa_client::Client::delete_range`], but also returns the memory permit for the response.
+    /// Like [`balsa_client::Client::delete_range`], but also returns the memory permit for the
+    /// response.
     ///
     /// # Errors
     ///
@@ -565,8 +566,8 @@ impl Backend {
 
 /// What this node knows, without asking the leader.
 impl Client {
-    /// Checks whether the node is [ready](balsa_client::Client::wait_until_ready), without waiting. A server must
-    /// not serve any data until this succeeds.
+    /// Checks whether the node is [ready](balsa_client::Client::wait_until_ready), without waiting.
+    /// A server must not serve any data until this succeeds.
     ///
     /// # Errors
     ///

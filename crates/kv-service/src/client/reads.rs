@@ -171,7 +171,8 @@ impl Backend {
         Ok(self.inner.reader.view())
     }
 
-    /// See [`balsa_client::Client::read_barrier`]. Failed and slow waits are counted in the node's metrics.
+    /// See [`balsa_client::Client::read_barrier`]. Failed and slow waits are counted in the node's
+    /// metrics.
     ///
     /// # Errors
     ///

@@ -485,7 +485,7 @@ async fn run_keeper(inner: &Arc<Inner>) -> Result<Vec<Operation>, Error> {
         keeper.run(inner.leases.now(), &view, inner.leading_term())
     };
 
-    Ok(runtime.spawn_blocking(run).await.unwrap_or(Ok(Vec::new())).map_err(storage_error)?)
+    runtime.spawn_blocking(run).await.unwrap_or(Ok(Vec::new())).map_err(storage_error)
 }
 
 /// Proposes lease expiries and clock ticks. If the proposal fails, a later run of the keeper

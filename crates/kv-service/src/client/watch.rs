@@ -234,7 +234,7 @@ async fn read_history(backend: Backend, mut history: HistoryReader) -> Result<()
         let _thread = thread;
         history.run(memory)
     };
-    Ok(backend.on_read_thread(read).await?.map_err(storage_error)?)
+    backend.on_read_thread(read).await?.map_err(storage_error)
 }
 
 /// Starts the thread that delivers new changes to a store's watchers. The store's watch hub wakes
