@@ -6,7 +6,6 @@ use std::task::{Context, Poll, ready};
 use balsa_panics::CatchDrop;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
-use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::Service;
 use tonic::codegen::http::{Request, Response};
@@ -48,26 +47,30 @@ impl Future for ResponseFuture {
     type Output = Result<Response<Body>, transport::Error>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map_ok(without_details)
+        Pin::new(&mut self.0)
+            .poll(context)
+            .map_ok(|response| without_details(response).map(Body::new))
     }
 }
 
 /// Removes the header `grpc-status-details-bin` from a reply and from its trailers.
-pub fn without_details(mut response: Response<Body>) -> Response<Body> {
+pub fn without_details<B>(mut response: Response<B>) -> Response<ResponseBody<B>> {
     response.headers_mut().remove(DETAILS);
-    response.map(|body| Body::new(ResponseBody(CatchDrop::new(body))))
+    response.map(|body| ResponseBody(CatchDrop::new(body)))
 }
 
-struct ResponseBody(CatchDrop<Body>);
+/// The body of a reply, as [`without_details`] returns it.
+#[derive(Debug)]
+pub struct ResponseBody<B>(CatchDrop<B>);
 
-impl http_body::Body for ResponseBody {
+impl<B: http_body::Body<Data = Bytes> + Unpin> http_body::Body for ResponseBody<B> {
     type Data = Bytes;
-    type Error = Status;
+    type Error = B::Error;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
         let mut frame = ready!(Pin::new(&mut *self.0).poll_frame(context));
         if let Some(Ok(frame)) = &mut frame
             && let Some(trailers) = frame.trailers_mut()

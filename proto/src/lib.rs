@@ -31,7 +31,7 @@ mod codec;
 pub mod gateway;
 
 #[cfg(feature = "grpc")]
-pub use channel::{Channel, ResponseFuture, without_details};
+pub use channel::{Channel, ResponseBody, ResponseFuture, without_details};
 #[cfg(feature = "grpc")]
 pub use checksum_codec::{ChecksumCodec, ChecksumDecoder, ChecksumEncoder, checksum_error};
 #[cfg(feature = "grpc")]

@@ -27,6 +27,9 @@ struct Args {
     /// How often each load runs. The table has the medians.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
+    /// Runs only the loads whose name contains this.
+    #[arg(long, default_value = "")]
+    loads: String,
     /// Only writes the watched key at this endpoint, `--puts` times.
     #[arg(long, hide = true)]
     write_to: Option<String>,
@@ -155,7 +158,7 @@ async fn main() -> Outcome {
     ];
 
     println!("| Load | `balsa-client` | `etcd-client` | Ratio |\n|---|--:|--:|--:|");
-    for load in &LOADS {
+    for load in LOADS.iter().filter(|load| load.name.contains(&args.loads)) {
         let mut times = [Vec::new(), Vec::new()];
         for round in 0..usize::from(args.rounds) {
             // Each client goes first in every second round.

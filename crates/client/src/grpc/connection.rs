@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use balsa_proto::STANDBY_METADATA;
 use balsa_proto::balsa::monitor::v1::monitor_client::MonitorClient;
 use balsa_proto::etcdserverpb::auth_client::AuthClient;
 use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
@@ -17,8 +16,10 @@ use balsa_proto::etcdserverpb::watch_client::WatchClient;
 use balsa_proto::etcdserverpb::{
     AuthenticateRequest, LeaseKeepAliveRequest, LeaseKeepAliveResponse,
 };
+use balsa_proto::{ResponseBody, STANDBY_METADATA};
 use futures_util::future::BoxFuture;
 use http::{HeaderName, HeaderValue, Request, Response, Uri};
+use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -284,9 +285,9 @@ impl Connection {
 }
 
 impl Service<Request<Body>> for Connection {
-    type Response = Response<Body>;
+    type Response = Response<ResponseBody<Incoming>>;
     type Error = hyper::Error;
-    type Future = BoxFuture<'static, Result<Response<Body>, hyper::Error>>;
+    type Future = BoxFuture<'static, Result<Self::Response, hyper::Error>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), hyper::Error>> {
         // On a closed connection, `call` fails with an error that says that nothing was sent.
@@ -322,7 +323,7 @@ impl Service<Request<Body>> for Connection {
         Box::pin(async move {
             let response = response.await?;
             link.responses.fetch_add(1, Ordering::Relaxed);
-            Ok(balsa_proto::without_details(response.map(Body::new)))
+            Ok(balsa_proto::without_details(response))
         })
     }
 }

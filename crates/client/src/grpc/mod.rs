@@ -21,4 +21,5 @@ pub use connection::Connection;
 pub use error::{AttemptError, CallError, RequestKind, RetryPolicy, is_login_error, root_cause};
 pub use servers::{RECONNECT_BACKOFF, Servers};
 pub use target::Target;
+pub(crate) use watch::WatchResponses;
 pub use watch::Watcher;

@@ -11,11 +11,13 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 
 use balsa_proto::etcdserverpb::watch_request::RequestUnion;
 use balsa_proto::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
+use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout_at};
@@ -43,9 +45,48 @@ pub struct Watcher {
 struct OpenStream {
     connection: Connection,
     requests: mpsc::Sender<WatchRequest>,
-    responses: Streaming<WatchResponse>,
+    /// `None` while they are [lent](Watcher::lend).
+    responses: Option<WatchResponses>,
     /// Ready once other requests have found the member unresponsive.
     unresponsive: BoxFuture<'static, ()>,
+}
+
+/// The receiving half of a watch's stream.
+#[derive(Debug)]
+pub(crate) struct WatchResponses {
+    stream: Streaming<WatchResponse>,
+    /// What [`WatchResponses::poll_events`] has read, but left for the [`Watcher`].
+    left: Option<Box<Option<Result<WatchResponse, Status>>>>,
+}
+
+impl WatchResponses {
+    /// The next response, if it has events of this cluster. Anything else is left in the stream.
+    pub(crate) fn poll_events(
+        &mut self,
+        context: &mut Context<'_>,
+        cluster: u64,
+    ) -> Poll<Option<WatchResponse>> {
+        if self.left.is_none() {
+            match ready!(self.stream.poll_next_unpin(context)) {
+                Some(Ok(response))
+                    if !response.events.is_empty()
+                        && !response.canceled
+                        && response.header.is_some_and(|header| header.cluster_id == cluster) =>
+                {
+                    return Poll::Ready(Some(response));
+                }
+                other => self.left = Some(Box::new(other)),
+            }
+        }
+        Poll::Ready(None)
+    }
+
+    async fn next(&mut self) -> Result<Option<WatchResponse>, Status> {
+        match self.left.take() {
+            Some(left) => left.transpose(),
+            None => self.stream.message().await,
+        }
+    }
 }
 
 impl fmt::Debug for Watcher {
@@ -111,9 +152,10 @@ impl Watcher {
             }
         };
 
+        let responses = stream.responses.as_mut().expect("a lent stream is taken back first");
         let response = tokio::select! {
             biased;
-            response = stream.responses.message() => response.map_err(CallError::from),
+            response = responses.next() => response.map_err(CallError::from),
             () = &mut stream.unresponsive => Err(stream.connection.timed_out(RequestKind::Read)),
         };
         let error = match response {
@@ -146,6 +188,27 @@ impl Watcher {
         self.next_revision = revision;
     }
 
+    /// Hands out the responses of the open stream, until [`Watcher::take_back`].
+    pub(crate) fn lend(&mut self) -> Option<WatchResponses> {
+        self.stream.as_mut()?.responses.take()
+    }
+
+    /// Resumes reading the lent responses. `last_event` is the revision of the last event that has
+    /// been delivered.
+    pub(crate) fn take_back(&mut self, responses: WatchResponses, last_event: i64) {
+        if let Some(stream) = &mut self.stream {
+            stream.responses = Some(responses);
+        }
+        self.next_revision = self.next_revision.max(last_event + 1);
+    }
+
+    /// Waits until other requests have found the stream's member unresponsive.
+    pub(crate) async fn wait_until_unresponsive(&mut self) {
+        if let Some(stream) = &mut self.stream {
+            (&mut stream.unresponsive).await;
+        }
+    }
+
     /// Closes the stream, until the next response is asked for.
     pub(crate) fn disconnect(&mut self) {
         self.stream = None;
@@ -167,7 +230,7 @@ impl Watcher {
         let error = match timeout_at(deadline, client.watch(ReceiverStream::new(queued))).await {
             Ok(Ok(responses)) => {
                 let unresponsive = connection.wait_until_unresponsive();
-                let responses = responses.into_inner();
+                let responses = Some(WatchResponses { stream: responses.into_inner(), left: None });
                 return Ok(OpenStream { connection, requests, responses, unresponsive });
             }
             Ok(Err(status)) => status.into(),

@@ -3,6 +3,8 @@
 mod admin;
 mod builder;
 mod errors;
+mod last_event;
+mod loan;
 mod responses;
 mod starting;
 mod watch;

@@ -1,4 +1,5 @@
-//! A remote watch. A task reads its stream into a short queue.
+//! A remote watch. A task reads its stream into a short queue, or [lends](super::loan) it to the
+//! program.
 //!
 //! [`Watcher`] knows the revision to resume from. That revision means nothing if the cluster has been
 //! restored from a backup in the meantime: the watch would silently skip the changes that get the
@@ -7,10 +8,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use balsa_kv_types::{Error, Event, EventKind, KvError, Revision, WatchRequest};
+use balsa_kv_types::{Error, KvError, Revision, WatchRequest};
 use balsa_proto::etcdserverpb as wire;
 use balsa_proto::etcdserverpb::watch_create_request::FilterType;
 use bytes::Bytes;
@@ -20,6 +21,8 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::errors::{Failure, from_cancel_reason};
+use super::last_event::LastEvent;
+use super::loan::{Lent, Loan};
 use super::starting::{StartGuard, Turns};
 use super::{Remote, read, responses};
 use crate::grpc::{AttemptError as _, CallError, RECONNECT_BACKOFF, RetryPolicy, Servers, Watcher};
@@ -42,15 +45,25 @@ const PROGRESS_RETRY: Duration = Duration::from_millis(200);
 /// The program's end of a watch.
 #[derive(Debug)]
 pub(super) struct RemoteChanges {
-    queue: mpsc::Receiver<Result<Change, Error>>,
+    queue: mpsc::Receiver<Result<Item, Error>>,
     controls: Arc<Controls>,
+    /// The number of the loan from which the next events come, instead of the queue.
+    loan: Option<u64>,
     _task: AbortOnDropHandle<()>,
+}
+
+#[derive(Debug)]
+enum Item {
+    Change(Change),
+    /// The changes after the earlier items are in the loan with this number.
+    Loan(u64),
 }
 
 #[derive(Debug, Default)]
 struct Controls {
     requires_leader: AtomicBool,
     progress_requested: Notify,
+    loan: Loan,
 }
 
 struct WatchTask {
@@ -68,8 +81,10 @@ struct WatchTask {
     cluster: Option<u64>,
     /// The highest revision that the cluster is known to have had.
     known_revision: i64,
-    last_event: Option<Event>,
-    queue: mpsc::Sender<Result<Change, Error>>,
+    last_event: LastEvent,
+    /// How often the stream has been lent.
+    loans: u64,
+    queue: mpsc::Sender<Result<Item, Error>>,
     controls: Arc<Controls>,
 }
 
@@ -108,18 +123,31 @@ pub(super) fn start(remote: &Remote, request: WatchRequest) -> RemoteChanges {
             .0
             .saturating_sub(1)
             .min(remote.last_read.load(Ordering::Relaxed)),
-        last_event: None,
+        last_event: LastEvent::default(),
+        loans: 0,
         queue: sender,
         controls: Arc::clone(&controls),
     };
     let task = AbortOnDropHandle::new(remote.runtime.spawn(task.run()));
-    RemoteChanges { queue, controls, _task: task }
+    RemoteChanges { queue, controls, loan: None, _task: task }
 }
 
 impl Changes for RemoteChanges {
     fn poll_next(&mut self, context: &mut Context<'_>) -> Poll<Result<Change, Error>> {
-        // Without an error, the task ends only when its runtime shuts down.
-        self.queue.poll_recv(context).map(|change| change.unwrap_or(Err(Error::Stopped)))
+        loop {
+            if let Some(number) = self.loan {
+                match ready!(self.controls.loan.poll_events(number, context)) {
+                    Some(events) => return Poll::Ready(Ok(Change::Events(events))),
+                    None => self.loan = None,
+                }
+            }
+
+            // Without an error, the task ends only when its runtime shuts down.
+            match ready!(self.queue.poll_recv(context)).unwrap_or(Err(Error::Stopped))? {
+                Item::Change(change) => return Poll::Ready(Ok(change)),
+                Item::Loan(number) => self.loan = Some(number),
+            }
+        }
     }
 
     fn request_progress(&mut self) {
@@ -212,13 +240,51 @@ impl WatchTask {
                 Err(error) => return interrupted(error).await,
             };
 
-            is_idle &= response.events.is_empty();
+            let has_events = !response.events.is_empty();
+            let keeps_up = self.queue.capacity() == QUEUE_LENGTH;
+            is_idle &= !has_events;
             if let Some(change) = self.accept(response)?
                 && !self.deliver(change).await
             {
                 return Ok(());
             }
+
+            if has_events && keeps_up && !self.owes_progress {
+                is_idle = Box::pin(self.lend()).await;
+            }
         }
+    }
+
+    /// Lends the stream to the program, until the task has something to do. Returns whether that is
+    /// because the program has not read anything for a while.
+    async fn lend(&mut self) -> bool {
+        let (Some(cluster), Ok(slot)) = (self.cluster, self.queue.try_reserve()) else {
+            return false;
+        };
+        let Some(responses) = self.watcher.lend() else { return false };
+        let Controls { loan, progress_requested, .. } = &*self.controls;
+        self.loans += 1;
+        loan.begin(self.loans, responses, cluster, std::mem::take(&mut self.last_event));
+        slot.send(Ok(Item::Loan(self.loans)));
+
+        let is_unused = loop {
+            tokio::select! {
+                () = loan.is_due.notified() => break false,
+                () = self.watcher.wait_until_unresponsive() => break false,
+                () = progress_requested.notified() => {
+                    // Leave the request to the caller.
+                    progress_requested.notify_one();
+                    break false;
+                }
+                () = sleep(STALL_TIMEOUT) => if !loan.was_used() { break true },
+            }
+        };
+
+        let Lent { responses, revision, last_event, .. } = loan.end().expect("the stream is lent");
+        self.watcher.take_back(responses, last_event.revision().0);
+        self.known_revision = self.known_revision.max(revision);
+        self.last_event = last_event;
+        is_unused
     }
 
     /// Takes note of a response, and returns what the program learns from it.
@@ -237,9 +303,7 @@ impl WatchTask {
         self.known_revision = self.known_revision.max(header.revision);
 
         if !response.events.is_empty() {
-            let events: Vec<Event> = response.events.into_iter().map(responses::event).collect();
-            self.last_event =
-                events.last().map(|last| Event { prev_kv: None, kv: last.kv.clone(), ..*last });
+            let events = self.last_event.convert(response.events);
             return Ok(Some(Change::Events(events)));
         }
 
@@ -251,7 +315,9 @@ impl WatchTask {
 
     /// Queues a change for the program. Returns false if the stream was closed meanwhile.
     async fn deliver(&mut self, change: Change) -> bool {
-        let Err(TrySendError::Full(change)) = self.queue.try_send(Ok(change)) else { return true };
+        let Err(TrySendError::Full(change)) = self.queue.try_send(Ok(Item::Change(change))) else {
+            return true;
+        };
 
         if let Ok(Ok(slot)) = timeout(STALL_TIMEOUT, self.queue.reserve()).await {
             slot.send(change);
@@ -312,10 +378,12 @@ impl WatchTask {
             self.watcher.start_at(latest.revision + 1);
         }
 
-        let Some(Event { kind, kv, .. }) = &self.last_event else { return Ok(()) };
+        if self.last_event.revision() == Revision::NONE {
+            return Ok(());
+        }
         let request = wire::RangeRequest {
-            key: kv.key.clone(),
-            revision: kv.mod_revision.0,
+            key: self.last_event.key(),
+            revision: self.last_event.revision().0,
             ..wire::RangeRequest::default()
         };
         let found = match read(&self.servers, request).await {
@@ -324,8 +392,7 @@ impl WatchTask {
             response => response?.kvs.pop().map(responses::key_value),
         };
 
-        let expected = (*kind == EventKind::Put).then_some(kv);
-        if found.as_ref() == expected { Ok(()) } else { Err(Error::HistoryChanged) }
+        if found == self.last_event.outcome() { Ok(()) } else { Err(Error::HistoryChanged) }
     }
 
     /// The header of a linearizable read, which cannot be behind any earlier header.

@@ -146,7 +146,7 @@ async fn unread_watches_block_no_call_and_miss_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes ten seconds; run by `make test-long`"]
+#[ignore = "takes fifteen seconds; run by `make test-long`"]
 async fn a_stalled_watch_leaves_its_member_and_resumes_or_finds_a_compaction() {
     let cluster = Cluster::start(1, &[]).await;
     let client = connect(&cluster, &[0]).await;
@@ -171,4 +171,25 @@ async fn a_stalled_watch_leaves_its_member_and_resumes_or_finds_a_compaction() {
         }
     };
     assert_eq!(error, KvError::Compacted.into());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes twelve seconds; run by `make test-long`"]
+async fn a_program_that_returns_to_a_busy_watch_after_a_pause_gets_its_events_in_order() {
+    let cluster = Cluster::start(1, &[]).await;
+    let client = connect(&cluster, &[0]).await;
+    let mut watch = client.watch(KeyRange::single("k")).expect("watch");
+
+    // The program reads the stream itself from the second event on, until the pause ends that.
+    for (pause, puts) in [(0, 1), (0, 1), (12, 20), (0, 20)] {
+        tokio::time::sleep(std::time::Duration::from_secs(pause)).await;
+        let mut revisions = Vec::new();
+        for _ in 0..puts {
+            revisions.push(client.put("k", "v").await.expect("put").revision);
+        }
+        for revision in revisions {
+            let event = soon(watch.next()).await.expect("an event").expect("watch");
+            assert_eq!(event.kv.mod_revision, revision);
+        }
+    }
 }
