@@ -205,6 +205,7 @@ long-move: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench)
 	tests/compat/move/recorder $(MOVE_FLAGS) --source balsa
 	tests/compat/move/recorder $(MOVE_FLAGS) --source etcd
 	tests/compat/move/rebuild $(MOVE_FLAGS)
+	tests/compat/move/undelete $(MOVE_FLAGS)
 
 # Follow docs/deploy/ with Docker, systemd and Kubernetes, as root. Packages and releases contain
 # RocksDB, so these two parts compile it even if there is a prebuilt one.

@@ -29,7 +29,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of a call that reads the whole store.
 pub(crate) const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 /// How many TTLs of leases are looked up at a time.
-const CONCURRENT_LOOKUPS: usize = 64;
+pub(crate) const CONCURRENT_LOOKUPS: usize = 64;
 
 /// The smallest valid key. As the end of a range, it means that the range has no upper bound.
 pub(crate) const FIRST_KEY: Bytes = Bytes::from_static(b"\0");

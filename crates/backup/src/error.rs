@@ -28,6 +28,9 @@ pub enum Error {
     /// A call failed.
     #[error("{}", .0.message())]
     Call(Box<Status>),
+    /// A call of the client failed.
+    #[error(transparent)]
+    Client(#[from] balsa_client::Error),
     /// The archive's directory or bucket cannot be used.
     #[error("cannot {action} {name}: {source}")]
     Storage {

@@ -44,6 +44,7 @@
 //! | `history` | whether a source still has the recorded history |
 //! | `record` | the watch, the polls and the snapshots that fill an archive |
 //! | `restore` | from an archive to a snapshot file |
+//! | [`undelete`] | from the history, a snapshot file or an archive back into a running cluster |
 //! | `rebuild` | how a cluster that has lost all disks comes back from its archive, once that is approved |
 //! | `standby` | from an archive to a standby; comparing hashes |
 //! | `fence`, `cutover` | freezing the source, and handing its clients over |
@@ -61,6 +62,7 @@ mod replace;
 mod restore;
 mod standby;
 mod time;
+pub mod undelete;
 
 pub use archive::{Archive, PruneReport, RestorableRange, SnapshotHash, Storage, VerifyReport};
 pub use balsa_raft_storage::files::PartialFile;

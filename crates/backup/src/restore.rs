@@ -187,7 +187,7 @@ impl Archive {
 
     /// Chooses the snapshot that a restore begins with, and the revision at which the restore ends.
     /// A revision of `None` means the latest one.
-    async fn plan(
+    pub(crate) async fn plan(
         &self,
         point: RestorePoint,
         chosen: Option<u64>,
@@ -247,7 +247,7 @@ impl Archive {
         Ok(Some(last.snapshot))
     }
 
-    async fn download_to(
+    pub(crate) async fn download_to(
         &self,
         snapshot: &SnapshotManifest,
         mut file: &File,

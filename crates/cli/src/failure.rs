@@ -271,6 +271,7 @@ impl From<balsa_backup::Error> for Failure {
     fn from(error: balsa_backup::Error) -> Failure {
         match error {
             balsa_backup::Error::Call(status) => Failure::from(*status),
+            balsa_backup::Error::Client(error) => Failure::from(error),
             error => Failure::new(ExitKind::Error, error),
         }
     }

@@ -487,6 +487,17 @@ impl SnapshotHash {
     }
 }
 
+impl io::Write for SnapshotHash {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.update(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
 fn failed(action: &'static str, name: &str) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::Storage { action, name: name.to_owned(), source }
 }

@@ -7,6 +7,7 @@
 mod auth;
 mod backup;
 mod browse;
+mod undelete;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -23,6 +24,7 @@ pub(crate) use backup::{
     BackupCommand, ComparisonArgs, CutoverArgs, RecordArgs, RestoreArgs, SourceArgs, StandbyCommand,
 };
 pub(crate) use browse::{ConsoleArgs, FindArgs, HistoryArgs, LsArgs, ReadArgs};
+pub(crate) use undelete::UndeleteArgs;
 
 /// Reads and writes the keys of a Balsa or etcd cluster, and shows its state.
 #[derive(Debug, Parser)]
@@ -159,6 +161,8 @@ pub(crate) enum Command {
     Find(FindArgs),
     /// Lists the versions of a key, newest first.
     History(HistoryArgs),
+    /// Lists deletions, and brings deleted keys back from the history or from a backup.
+    Undelete(UndeleteArgs),
     /// Reads a transaction from standard input and commits it.
     Txn(TxnArgs),
     /// Prints the changes of a key or a range of keys, as they happen.

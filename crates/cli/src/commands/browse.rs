@@ -7,7 +7,6 @@ use std::cell::Cell;
 use std::ffi::OsString;
 
 use balsa_backup::ProgressBar;
-use balsa_go_syntax::{escape_hex, quote};
 use balsa_proto::balsa::monitor::v1::{HistoryRequest, ListRequest, SearchRequest, Version};
 use balsa_proto::etcdserverpb::RangeRequest;
 use base64::Engine as _;
@@ -21,7 +20,7 @@ use super::{bytes, is_serializable, monitor_failure};
 use crate::args::{FindArgs, GlobalFlags, HistoryArgs, LsArgs, ReadArgs};
 use crate::connection::{Connection, RequestKind, Servers};
 use crate::failure::{Failure, RetryPolicy};
-use crate::print::{Format, format_size, unsupported};
+use crate::print::{Format, Output, format_size};
 use crate::settings::Settings;
 use crate::terminal;
 
@@ -62,7 +61,7 @@ pub(crate) async fn run_ls(globals: &GlobalFlags, args: &LsArgs) -> Result<(), F
                 return fields.to_string();
             }
 
-            let key = pages.display(&child.key);
+            let key = pages.output.display(&child.key);
             if !args.long {
                 return key;
             }
@@ -116,7 +115,7 @@ pub(crate) async fn run_find(globals: &GlobalFlags, args: &FindArgs) -> Result<(
                 }
                 return fields.to_string();
             }
-            pages.with_column(pages.display(&found.key), excerpt)
+            pages.with_column(pages.output.display(&found.key), excerpt)
         })?;
 
         if pages.is_done(!step.next.is_empty()) {
@@ -185,7 +184,7 @@ struct Paginator {
     servers: Servers,
     is_serializable: bool,
     is_json: bool,
-    is_hex: bool,
+    output: Output,
     /// How many more results may be printed.
     left: Cell<usize>,
 }
@@ -194,17 +193,13 @@ impl Paginator {
     fn new(globals: &GlobalFlags, args: &ReadArgs) -> Result<Paginator, Failure> {
         let is_serializable = is_serializable(&args.consistency)?;
         let settings = Settings::resolve(globals)?;
-        let is_json = match settings.output.format {
-            Format::Simple => false,
-            Format::Json => true,
-            Format::Table => return Err(unsupported("table")),
-            Format::Fields => return Err(unsupported("fields")),
-            Format::Protobuf => return Err(unsupported("protobuf")),
-        };
+        let output = settings.output;
+        output.require_simple_or_json()?;
+        let is_json = output.format == Format::Json;
 
         let servers = Servers::new(&settings, &settings.endpoints)?;
         let left = Cell::new(if args.limit == 0 { usize::MAX } else { args.limit });
-        Ok(Paginator { servers, is_serializable, is_json, is_hex: settings.output.hex, left })
+        Ok(Paginator { servers, is_serializable, is_json, output, left })
     }
 
     fn is_done(&self, has_next_page: bool) -> bool {
@@ -233,22 +228,10 @@ impl Paginator {
         }
     }
 
-    /// Formats bytes for the terminal. Anything but printable text is quoted and escaped, so that a
-    /// result takes one line and cannot contain terminal control sequences.
-    fn display(&self, bytes: &[u8]) -> String {
-        match str::from_utf8(bytes) {
-            _ if self.is_hex => escape_hex(bytes),
-            Ok(text) if !text.starts_with('"') && !text.contains(char::is_control) => {
-                text.to_owned()
-            }
-            _ => quote(bytes),
-        }
-    }
-
     /// Appends a tab and `column` to a line, if there is such a column.
     fn with_column(&self, line: String, column: Option<&Bytes>) -> String {
         match column {
-            Some(column) => format!("{line}\t{}", self.display(column)),
+            Some(column) => format!("{line}\t{}", self.output.display(column)),
             None => line,
         }
     }

@@ -26,6 +26,7 @@ mod standby;
 mod status;
 mod top;
 mod txn;
+mod undelete;
 mod watch;
 
 use std::ffi::{OsStr, OsString};
@@ -72,6 +73,7 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
         Some(Command::Ls(ref args)) => Box::pin(browse::run_ls(globals, args)),
         Some(Command::Find(ref args)) => Box::pin(browse::run_find(globals, args)),
         Some(Command::History(ref args)) => Box::pin(browse::run_history(globals, args)),
+        Some(Command::Undelete(ref args)) => Box::pin(undelete::run(globals, args)),
         Some(Command::Txn(ref args)) => Box::pin(txn::run(globals, args)),
         Some(Command::Watch(ref args)) => Box::pin(watch::run(globals, args)),
         Some(Command::Lease(args)) => Box::pin(lease::run(globals, args)),

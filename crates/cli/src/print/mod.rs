@@ -11,6 +11,7 @@ pub(crate) use table::table;
 
 use std::time::Duration;
 
+use balsa_go_syntax::{escape_hex, quote};
 use balsa_proto::authpb::Permission;
 use balsa_proto::etcdserverpb::{
     AlarmResponse, AlarmType, DeleteRangeResponse, HashKvResponse, LeaseGrantResponse,
@@ -181,6 +182,31 @@ pub(crate) enum AuthContent {
 }
 
 impl Output {
+    /// For the commands that etcdctl lacks.
+    ///
+    /// # Errors
+    /// The format is neither `simple` nor `json`.
+    pub(crate) fn require_simple_or_json(&self) -> Result<(), Failure> {
+        match self.format {
+            Format::Simple | Format::Json => Ok(()),
+            Format::Table => Err(unsupported("table")),
+            Format::Fields => Err(unsupported("fields")),
+            Format::Protobuf => Err(unsupported("protobuf")),
+        }
+    }
+
+    /// Formats bytes for the terminal. Anything but printable text is quoted and escaped, so that a
+    /// result takes one line and cannot contain terminal control sequences.
+    pub(crate) fn display(&self, bytes: &[u8]) -> String {
+        match str::from_utf8(bytes) {
+            _ if self.hex => escape_hex(bytes),
+            Ok(text) if !text.starts_with('"') && !text.contains(char::is_control) => {
+                text.to_owned()
+            }
+            _ => quote(bytes),
+        }
+    }
+
     /// Rejects the format `table`. A command that cannot print a table calls this first, so that it
     /// fails before it changes anything or waits.
     ///

@@ -36,6 +36,7 @@ mod import;
 mod replay;
 pub(crate) mod salvage;
 mod status;
+mod versions;
 mod wal;
 
 use std::io;
@@ -49,6 +50,7 @@ pub use import::{ImportedStore, import, import_standby};
 pub use replay::BackupReplay;
 pub use salvage::LostKeys;
 pub use status::BackupStatus;
+pub use versions::read_versions;
 pub use wal::EtcdMember;
 
 /// The etcd version whose storage layout backups use.

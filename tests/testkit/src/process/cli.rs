@@ -126,8 +126,13 @@ impl Running {
 
     /// Stops the client with a signal, and returns its exit code.
     pub fn stop(&mut self, signal: Signal) -> Option<i32> {
-        kill_process(Pid::from_child(&self.child), signal).expect("signal client");
+        self.signal(signal);
         self.wait().code()
+    }
+
+    /// Sends a signal to the client.
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).expect("signal client");
     }
 }
 

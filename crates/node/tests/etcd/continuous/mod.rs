@@ -5,6 +5,7 @@ mod buckets;
 mod faulty_buckets;
 mod root_passwords;
 mod standbys;
+mod undelete;
 
 use std::path::Path;
 use std::process::Command;

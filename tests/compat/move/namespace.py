@@ -1,0 +1,104 @@
+"""A step of `rebuild`: a namespace is deleted twice, and comes back with `kvctl undelete` each time."""
+
+import base64
+import json
+import os
+import shutil
+import time
+
+from support import ApiServer, check, output_of, running, wait_for
+
+SHOP = ["--pattern=/registry/*/shop/*", "--pattern=/registry/namespaces/shop"]
+CORE, APPS = "/api/v1/namespaces/shop", "/apis/apps/v1/namespaces/shop"
+CUSTOM = "/apis/compat.test/v1/namespaces/shop"
+# Each deployment gets one replica set and two pods from the controllers.
+WANTED = {f"{CORE}/secrets": 400, f"{CORE}/configmaps": 200, f"{CUSTOM}/widgets": 50,
+          f"{APPS}/deployments": 25, f"{APPS}/replicasets": 25, f"{CORE}/pods": 50}
+SECRET = b"the secret of the shop"
+WATCHED_SECONDS = 60
+WIDGETS = {
+    "metadata": {"name": "widgets.compat.test"},
+    "spec": {"group": "compat.test", "scope": "Namespaced", "names": {"plural": "widgets", "kind": "Widget"},
+             "versions": [{"name": "v1", "served": True, "storage": True,
+                           "schema": {"openAPIV3Schema": {"type": "object"}}}]},
+}
+
+
+class Shop:
+    """The namespace, and a controller manager that looks after it."""
+
+    def __init__(self, installation, stack):
+        self.port = installation.arguments.port
+        self.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", WIDGETS)
+
+        config = installation.work / "kubeconfig"
+        server = {"server": f"https://127.0.0.1:{self.port}", "insecure-skip-tls-verify": True}
+        config.write_text(json.dumps({
+            "apiVersion": "v1", "kind": "Config", "current-context": "compat",
+            "contexts": [{"name": "compat", "context": {"cluster": "compat", "user": "admin"}}],
+            "clusters": [{"name": "compat", "cluster": server}],
+            "users": [{"name": "admin", "user": {"token": "secret"}}]}))
+        path = f"{os.environ['PATH']}:{installation.arguments.build}/kubernetes/programs/bin"
+        self.controllers = stack.enter_context(running(
+            [shutil.which("kube-controller-manager", path=path), f"--kubeconfig={config}", "--secure-port=0",
+             "--leader-elect=false"], installation.work / "controllers.log"))
+
+    def request(self, method, path, body=None):
+        return ApiServer(self.port).request(method, path, body)
+
+    def create(self, path, body):
+        wait_for(f"an object in {path}", lambda: self.request("POST", path, body).status in (201, 409))
+
+    def fill(self):
+        self.create("/api/v1/namespaces", {"metadata": {"name": "shop"}})
+        labels = {"app": "shop"}
+        bodies = {
+            f"{CORE}/secrets": {"data": {"password": base64.b64encode(SECRET).decode()}},
+            f"{CORE}/configmaps": {"data": {"colour": "green"}},
+            f"{CUSTOM}/widgets": {"apiVersion": "compat.test/v1", "kind": "Widget"},
+            f"{APPS}/deployments": {"spec": {"replicas": 2, "selector": {"matchLabels": labels}, "template": {
+                "metadata": {"labels": labels}, "spec": {"containers": [{"name": "web", "image": "web"}]}}}},
+        }
+        for path, body in bodies.items():
+            for number in range(WANTED[path]):
+                self.create(path, body | {"metadata": {"name": f"item-{number}"}})
+        wait_for("the pods", lambda: len(self.objects()) == sum(WANTED.values()), self.controllers)
+
+    def objects(self):
+        """The objects that are not being deleted, each with its UID and its data."""
+        lists = (json.load(self.request("GET", path))["items"] for path in WANTED)
+        return {item["metadata"]["uid"]: item.get("data") for items in lists for item in items
+                if item["metadata"]["name"].startswith("item-") and "deletionTimestamp" not in item["metadata"]}
+
+    def delete(self):
+        check(self.request("DELETE", CORE).status == 200, "the namespace is being deleted")
+        wait_for("the end of the namespace", lambda: self.request("GET", CORE).status == 404, self.controllers)
+        check(not self.objects(), "its objects are gone")
+
+
+def delete_and_undelete(installation, stack):
+    """Returns the revisions with which the two deletions began."""
+    shop = Shop(installation, stack)
+    shop.fill()
+    objects = shop.objects()
+
+    revisions = []
+    for source in ([], [f"--from={installation.archive}"]):
+        shop.delete()
+        installation.create_object()
+        if source:
+            revision = json.loads(output_of(*installation.kvctl("get", "any", "-w", "json")))["header"]["revision"]
+            output_of(*installation.kvctl("compact", str(revision)))
+
+        listed = json.loads(output_of(*installation.kvctl("undelete", *SHOP, *source, "-w", "json")).splitlines()[-1])
+        check(listed["keys"] > len(objects) and listed["time"], f"the last deletion is {listed}")
+        revisions.append(listed["revision"])
+
+        began = time.monotonic()
+        output = output_of(*installation.kvctl("undelete", *SHOP, *source, "--before=last"))
+        print(output[output.index("Restored"):], f"in {time.monotonic() - began:.1f} s", flush=True)
+        time.sleep(WATCHED_SECONDS)
+        check(shop.controllers.poll() is None and shop.objects() == objects,
+              f"the same {len(objects)} objects exist {WATCHED_SECONDS} s later")
+        check(json.load(shop.request("GET", CORE))["status"]["phase"] == "Active", "the namespace is active")
+    return revisions
