@@ -8,6 +8,7 @@ use std::sync::Arc;
 use balsa_client::grpc::{self, RECONNECT_BACKOFF, Target, Watcher};
 pub(crate) use balsa_client::grpc::{Connection, RequestKind, is_login_error};
 use balsa_proto::etcdserverpb::WatchCreateRequest;
+use balsa_sockets::endpoint::EndpointParts;
 use tokio::time::{Duration, Instant, sleep, timeout};
 
 use crate::failure::{Failure, RetryPolicy};
@@ -155,6 +156,19 @@ pub(crate) async fn run_request<T>(
     send: impl AsyncFn(Connection) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
     Servers::new(settings, endpoints)?.request(kind, send).await
+}
+
+/// Removes the user, the password and the path from an endpoint. Connections ignore these parts,
+/// but messages would repeat them.
+pub(crate) fn only_address(endpoint: &str) -> String {
+    match EndpointParts::split(endpoint) {
+        Ok(parts) if parts.socket.is_none() => {
+            let scheme = parts.uses_tls.map_or("", |tls| if tls { "https://" } else { "http://" });
+            let port = parts.port.map(|port| format!(":{port}")).unwrap_or_default();
+            format!("{scheme}{}{port}", parts.host)
+        }
+        _ => endpoint.to_owned(),
+    }
 }
 
 /// Fetches a page from an endpoint over HTTP, within the command timeout.

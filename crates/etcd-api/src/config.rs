@@ -1,5 +1,6 @@
 //! A server's listeners and settings.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -81,8 +82,11 @@ pub struct ServerConfig {
     /// Whether a gRPC call without a token is authenticated by the client's certificate. The
     /// certificate's common name is then the user name.
     pub has_cert_users: bool,
-    /// The path of the audit log, which records every permission check.
+    /// The path of the audit log, which records every permission check, and what each write did.
     pub audit_log: Option<PathBuf>,
+    /// The program's settings by name, which the role `root` can read at `/debug/settings`.
+    /// `kvctl report` puts them into bug reports, so they must contain no secrets.
+    pub reported_settings: BTreeMap<String, String>,
 }
 
 impl ServerConfig {
@@ -141,6 +145,7 @@ impl Default for ServerConfig {
             jwt: None,
             has_cert_users: false,
             audit_log: None,
+            reported_settings: BTreeMap::new(),
         }
     }
 }

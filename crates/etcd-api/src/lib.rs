@@ -54,7 +54,7 @@
 //! | `service` | the gRPC services |
 //! | `access` | host and origin checks for HTTP requests |
 //! | `gateway` | the gRPC services as JSON over HTTP and WebSockets |
-//! | `pages` | health checks, version, metrics and the console's files |
+//! | `pages` | health checks, version, metrics, settings and the console's files |
 //! | `debug_vars` | the page `/debug/vars` |
 //! | `redirect` | redirects from paths such as `//health` to their canonical form |
 //! | `readiness` | holding calls back until the node is ready |

@@ -1,9 +1,9 @@
-//! The plain HTTP endpoints: health checks, version, metrics, the web console's files, and the
-//! pages of the peer port.
+//! The plain HTTP endpoints: health checks, version, metrics, settings, the web console's files,
+//! and the pages of the peer port.
 //!
 //! The paths, bodies and status codes of the health, version and metrics endpoints match etcd's.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
@@ -18,6 +18,7 @@ use balsa_kv_service::server::Backend;
 use balsa_kv_service::{Cause, Consistency, Diagnosis, Error};
 use balsa_kv_statemachine::standby::StandbyError;
 use balsa_kv_statemachine::{Alarm, AlarmKind, KeyRange, RangeRequest};
+use balsa_proto::gateway::http_status;
 use balsa_raft_core::RoleName;
 use balsa_raft_net::MemberStatus;
 use balsa_raft_net::Page;
@@ -28,6 +29,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::sync::Mutex;
 
+use crate::auth::Authenticator;
 use crate::condition;
 use crate::metrics::Metrics;
 use crate::{debug_vars, redirect, status, version};
@@ -130,6 +132,29 @@ pub(crate) fn router(pages: PageState) -> Router {
 /// The monitoring endpoints: metrics and health checks.
 pub(crate) fn metrics_router(pages: PageState) -> Router {
     Router::new().merge(status_pages(pages.clone())).with_state(pages)
+}
+
+/// The page `/debug/settings`, which only the role `root` may read.
+pub(crate) fn settings_router(
+    backend: Backend,
+    authenticator: Arc<Authenticator>,
+    settings: &BTreeMap<String, String>,
+) -> Router {
+    let body = Bytes::from(format!("{:#}\n", serde_json::json!(settings)));
+    let serve = async move |mut request: Request<Body>| {
+        if request.method() != Method::GET {
+            return not_allowed();
+        }
+        // Until the member is ready, its users and roles may be outdated.
+        if let Err(reason) = backend.check_ready() {
+            return failure(StatusCode::SERVICE_UNAVAILABLE, status::not_ready(reason).message());
+        }
+        match authenticator.admit_to_page(&mut request).await {
+            Ok(()) => page(StatusCode::OK, JSON, body),
+            Err(rejection) => failure(http_status(rejection.code()), rejection.message()),
+        }
+    };
+    Router::new().route("/debug/settings", any(serve))
 }
 
 /// The files of the web console.

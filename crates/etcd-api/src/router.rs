@@ -137,7 +137,9 @@ impl Routers {
         let grpc = ApiRouter { services: Arc::clone(&services), others: nothing.clone() };
 
         let pages = PageState::new(backend.clone(), Arc::clone(metrics));
-        let mut http = pages::router(pages.clone());
+        let settings = &options.reported_settings;
+        let settings = pages::settings_router(backend.clone(), authenticator.clone(), settings);
+        let mut http = pages::router(pages.clone()).merge(settings);
         if let Some(mode) = options.console {
             http = http.merge(pages::console_router(mode, options.has_gateway));
         }

@@ -1,13 +1,15 @@
 //! Logs slow requests and adds them to the timeline.
 //!
 //! The log lines use etcd's two messages, "apply request took too long" and "request stats". They
-//! also identify the client that sent the request.
+//! also identify the client that sent the request, and say where the time went.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use balsa_http_server::{AtomicCount, CallObserver, CallSummary, ClientConnection, quote::escaped};
+use balsa_http_server::quote::escaped;
+use balsa_http_server::{AtomicCount, Call, CallObserver, CallSummary, ClientConnection};
+use balsa_kv_service::server::{SMALL_BYTES, Waits};
 use balsa_panics::lock;
 use balsa_proto::balsa::monitor::v1::SlowRequest;
 
@@ -18,13 +20,17 @@ use crate::timeline::Timeline;
 const LINES: usize = 10;
 const INTERVAL: Duration = Duration::from_secs(1);
 
+/// The waits of a call are not recorded if they are shorter than this in total. A fast call then
+/// need not lock its summary for them.
+const MIN_WAIT: Duration = Duration::from_millis(10);
+
 /// The durations above which a request counts as slow. The defaults match etcd's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlowThresholds {
     /// The threshold for executing a read or a write in the state machine, excluding time in
     /// queues.
     pub apply: Duration,
-    /// The threshold for a whole unary call, measured until its response is ready.
+    /// The threshold for a whole unary call, including the time to send a large response.
     pub unary: Duration,
 }
 
@@ -57,13 +63,29 @@ impl CallObserver for SlowCalls {
         &self,
         connection: &ClientConnection,
         path: &str,
+        start: Instant,
         took: Duration,
         summary: &CallSummary,
     ) {
-        self.log.record(self.thresholds, connection.address, path, took, summary);
+        // A small response is sent in one piece, so a fast call need not read the clock again.
+        let may_be_slow = summary.response_bytes > SMALL_BYTES || took > self.thresholds.unary;
+        let total = if may_be_slow { start.elapsed() } else { took };
+        let sending = total.saturating_sub(took);
+
+        self.log.record(self.thresholds, connection.address, path, total, sending, summary);
         if summary.work > self.thresholds.apply {
             self.log.slow_applies.add(1);
         }
+    }
+}
+
+/// Adds the waits of a call's requests to its summary.
+pub(crate) fn record_waits(call: &Call, waits: Waits) {
+    if waits.queue + waits.quorum >= MIN_WAIT {
+        call.describe(|summary| {
+            summary.queue_wait += waits.queue;
+            summary.peer_wait += waits.quorum;
+        });
     }
 }
 
@@ -80,13 +102,15 @@ impl SlowLog {
         SlowLog { windows: Default::default(), timeline, slow_applies: AtomicCount::default() }
     }
 
-    /// Logs a request if it was slow. `total` is the duration of the whole call.
+    /// Logs a request if it was slow. `total` is the duration of the whole call, including
+    /// `sending`.
     pub(crate) fn record(
         &self,
         thresholds: SlowThresholds,
         remote: Option<SocketAddr>,
         method: &str,
         total: Duration,
+        sending: Duration,
         summary: &CallSummary,
     ) {
         let checks = [
@@ -106,6 +130,8 @@ impl SlowLog {
                     .map(|[key, range_end]| (escaped(key), escaped(range_end)))
                     .unzip();
 
+                let known = summary.queue_wait + summary.peer_wait + summary.work + sending;
+
                 tracing::warn!(
                     ?took,
                     "expected-duration" = ?expected,
@@ -116,6 +142,11 @@ impl SlowLog {
                     range_end,
                     request_bytes = summary.request_bytes,
                     response_bytes = summary.response_bytes,
+                    queue = ?summary.queue_wait,
+                    quorum = ?summary.peer_wait,
+                    execution = ?summary.work,
+                    ?sending,
+                    other = ?total.saturating_sub(known),
                     suppressed,
                     "{message}"
                 );

@@ -110,6 +110,10 @@ pub struct CallSummary {
     pub response_bytes: u64,
     /// How long the service has worked on the request, without the time in queues.
     pub work: Duration,
+    /// How long the request has waited for memory or for its turn.
+    pub queue_wait: Duration,
+    /// How long the service has waited for other servers.
+    pub peer_wait: Duration,
 }
 
 impl CallSummary {
@@ -127,11 +131,13 @@ impl CallSummary {
 /// Receives a notification when the response to an [open request](Call::set_open_request) has been
 /// sent.
 pub trait CallObserver: std::fmt::Debug + Send + Sync {
-    /// Reports a finished call. `took` is the time until the response headers were ready.
+    /// Reports a finished call. `took` is the time from `start` until the response headers were
+    /// ready.
     fn call_ended(
         &self,
         connection: &ClientConnection,
         path: &str,
+        start: Instant,
         took: Duration,
         summary: &CallSummary,
     );
@@ -333,7 +339,9 @@ impl Call {
             parked
         };
 
+        let timer = QueueTimer { call: self, start: Instant::now() };
         let permit = accounts.requests.acquire(bytes).await;
+        drop(timer);
         self.state().request = permit;
         Ok(())
     }
@@ -441,8 +449,20 @@ impl Drop for Call {
         self.connection.open_calls.subtract(1);
         let state = self.state();
         if let (Some((uri, took)), Some(observer)) = (&state.served, &self.connection.observer) {
-            observer.call_ended(&self.connection, uri.path(), *took, &state.summary);
+            observer.call_ended(&self.connection, uri.path(), self.start, *took, &state.summary);
         }
+    }
+}
+
+/// Adds its lifetime to [`CallSummary::queue_wait`], so that a wait counts even if it is cancelled.
+struct QueueTimer<'a> {
+    call: &'a Call,
+    start: Instant,
+}
+
+impl Drop for QueueTimer<'_> {
+    fn drop(&mut self) {
+        self.call.state().summary.queue_wait += self.start.elapsed();
     }
 }
 

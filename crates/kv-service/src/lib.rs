@@ -98,7 +98,8 @@ pub use {
 pub mod server {
     pub use crate::client::{
         Auditor, Backend, BrowsePage, Identity, ListReader, MeteredResponse, NodeWatchStream,
-        PeerHandler, RenewalBatch, StreamItem, network,
+        PeerHandler, RenewalBatch, StreamItem, Waits, WriteOutcome, WriteRecord, WriteStep,
+        is_denial, network,
     };
     pub use balsa_client::store::queue::{LockKey, keys_below};
     pub use balsa_client::store::{Store, queue};

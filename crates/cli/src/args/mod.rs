@@ -207,6 +207,12 @@ pub(crate) enum Command {
     /// LAG is the number of committed entries that a member has not applied. SIZE is the size of
     /// its state.
     Status,
+    /// Writes an archive for a bug report, with the state of every member that responds.
+    ///
+    /// The archive has versions, settings, statuses, metrics, recent events and slow requests. It
+    /// has no values, passwords, tokens or private keys, but it does have addresses and the names
+    /// of keys and users. --command-timeout applies to each request.
+    Report(ReportArgs),
     /// Queries each endpoint's health, status or hash.
     Endpoint(EndpointArgs),
     /// Lists and changes the members of the cluster.
@@ -247,6 +253,13 @@ pub(crate) enum Command {
     /// Any other word, which may abbreviate a command.
     #[command(external_subcommand)]
     Other(Vec<OsString>),
+}
+
+/// `report [FILE]`
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct ReportArgs {
+    /// The new file, or - for standard output (default: balsa-report-TIME.tar.gz).
+    pub file: Option<PathBuf>,
 }
 
 /// `put KEY [VALUE]`

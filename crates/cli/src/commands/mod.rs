@@ -20,6 +20,7 @@ mod member;
 mod process;
 mod put;
 mod queue;
+mod report;
 mod scale_down;
 mod snapshot;
 mod standby;
@@ -92,6 +93,7 @@ pub(crate) fn run(args: Args) -> Result<(), Failure> {
         Some(Command::Fence) => Box::pin(standby::run_fence(globals)),
         Some(Command::Unfence) => Box::pin(standby::run_unfence(globals)),
         Some(Command::Status) => Box::pin(status::run(globals)),
+        Some(Command::Report(ref args)) => Box::pin(report::run(globals, args)),
         Some(Command::Endpoint(args)) => Box::pin(endpoint::run(globals, args)),
         Some(Command::Member(args)) => Box::pin(member::run(globals, args)),
         Some(Command::Auth { command }) => Box::pin(auth::run_auth(globals, command)),

@@ -4,11 +4,14 @@
 
 mod commands;
 mod differences;
+mod report;
 #[path = "../it/status.rs"]
 mod status;
 mod streams;
 mod terminal;
 mod tls;
+#[path = "../it/unpacked.rs"]
+mod unpacked;
 
 use std::path::PathBuf;
 

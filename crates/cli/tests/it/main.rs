@@ -2,8 +2,10 @@
 //! with etcd's client.
 
 mod arguments;
+mod report;
 mod servers;
 mod status;
 mod streams;
+mod unpacked;
 
 use balsa_testkit::binaries::balsa as server;

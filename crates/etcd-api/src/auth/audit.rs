@@ -1,9 +1,11 @@
-//! The audit log: one JSON line per permission check, without values or passwords.
-//! `docs/security.md` describes the fields.
+//! The audit log: one JSON line for each request that is allowed or denied, without values or
+//! passwords. The line of a write also says what the write has done. `docs/security.md` describes
+//! the fields.
 //!
 //! A background thread writes the lines, so a slow disk or a full pipe does not delay requests. If
 //! the thread falls too far behind, lines are dropped. The loss is counted and noted in the file.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::net::SocketAddr;
@@ -17,8 +19,9 @@ use std::time::{Duration, SystemTime};
 
 use balsa_http_server::quote;
 use balsa_kv_service::Error;
-use balsa_kv_service::server::Auditor;
+use balsa_kv_service::server::{Auditor, WriteOutcome, WriteRecord, WriteStep, is_denial};
 use balsa_kv_statemachine::auth::RequiredPermission;
+use balsa_kv_statemachine::{KeyRange, LeaseId};
 use balsa_panics::lock;
 use serde_json::{Value, json};
 
@@ -30,8 +33,13 @@ const WRITE_INTERVAL: Duration = Duration::from_millis(50);
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum size of the lines that wait to be written. Further lines are dropped.
 const MAX_WAITING_BYTES: usize = 32 << 20;
-/// The maximum number of keys logged for a rejected request.
-const MAX_REJECTED_KEYS: usize = 16;
+/// The maximum number of keys logged for a denied request.
+const MAX_DENIED_KEYS: usize = 16;
+/// The maximum sizes of the fields `keys` and `operations`.
+const MAX_KEYS_BYTES: usize = 64 << 10;
+const MAX_OPERATIONS_BYTES: usize = 256 << 10;
+/// The length in bytes at which a detail or an error is truncated.
+const MAX_TEXT_BYTES: usize = 4096;
 /// The length in bytes at which a key or a user name is truncated. It is larger than in other logs,
 /// because an audit must distinguish keys that share a long prefix.
 const MAX_NAME_BYTES: usize = 1024;
@@ -71,7 +79,7 @@ impl AuditLog {
         Ok(AuditLog { waiting, metrics: Arc::clone(metrics), stop })
     }
 
-    /// Returns the [`Auditor`] that writes one call's permission checks to this log.
+    /// Returns the [`Auditor`] that writes one call's requests to this log.
     pub(crate) fn begin(
         self: &Arc<Self>,
         method: &str,
@@ -110,7 +118,7 @@ struct CallAuditor {
     log: Arc<AuditLog>,
     /// The fields common to all lines of the call.
     head: String,
-    /// The previous line of this call, without the common fields. A permission check that would
+    /// The previous line of this call, without the common fields. A request that would
     /// produce the same line again is not logged.
     last: Mutex<String>,
     /// Whether [`Auditor::allow`] has marked the call as allowed.
@@ -118,21 +126,14 @@ struct CallAuditor {
 }
 
 impl Auditor for CallAuditor {
-    fn record(&self, needs: &[RequiredPermission], detail: &str, rejection: Option<&Error>) {
-        let mut fields = format!(r#""allowed":{}"#, rejection.is_none());
-
-        let shown = if rejection.is_some() { MAX_REJECTED_KEYS } else { usize::MAX };
-        let keys = needs.iter().filter_map(describe).take(shown);
-        let keys = keys.map(|keys| keys.to_string()).reduce(|all, next| all + "," + &next);
-
-        for (name, json) in [
-            ("keys", keys.map(|keys| format!("[{keys}]"))),
-            ("detail", (!detail.is_empty()).then(|| json!(detail).to_string())),
-            ("error", rejection.map(|error| json!(error.message()).to_string())),
-        ] {
-            fields.extend(json.map(|json| format!(r#","{name}":{json}"#)));
+    fn record(&self, needs: &[RequiredPermission], detail: &str, error: Option<&Error>) {
+        if error.is_none_or(is_denial) {
+            self.write(check_fields(needs, detail, error));
         }
-        self.write(fields);
+    }
+
+    fn record_write(&self, write: &WriteRecord) {
+        self.write(write_fields(write));
     }
 
     fn allow(&self) {
@@ -162,15 +163,11 @@ impl CallAuditor {
 }
 
 impl Drop for CallAuditor {
-    /// Writes a line if the call has not logged any, so that every call appears in the audit log.
+    /// Writes a line for an allowed call that has not logged any. A call that has ended before its
+    /// check, for example for lack of a leader, was neither allowed nor denied, and has no line.
     fn drop(&mut self) {
-        if lock(&self.last).is_empty() {
-            let fields = if *self.is_allowed.get_mut() {
-                r#""allowed":true"#
-            } else {
-                r#""allowed":false,"error":"the call ended before it was checked""#
-            };
-            self.write(fields.to_owned());
+        if *self.is_allowed.get_mut() && lock(&self.last).is_empty() {
+            self.write(check_fields(&[], "", None));
         }
     }
 }
@@ -225,15 +222,74 @@ fn append(path: &Path, text: &str) -> io::Result<()> {
     written.map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", path.display())))
 }
 
-fn describe(need: &RequiredPermission) -> Option<Value> {
+/// The fields that describe a permission check.
+fn check_fields(needs: &[RequiredPermission], detail: &str, denial: Option<&Error>) -> String {
+    let mut fields = format!(r#""allowed":{}"#, denial.is_none());
+
+    let shown = if denial.is_some() { MAX_DENIED_KEYS } else { usize::MAX };
+    let (keys, _) = list(needs.iter().filter_map(describe_need).take(shown), MAX_KEYS_BYTES);
+    add_field(&mut fields, "keys", keys);
+    add_field(&mut fields, "detail", (!detail.is_empty()).then(|| text(detail)));
+    add_field(&mut fields, "error", denial.map(|error| text(&error.message())));
+    fields
+}
+
+/// The fields that describe an allowed write.
+fn write_fields(write: &WriteRecord) -> String {
+    let why = || write.error.as_ref().map_or("the call was cancelled".to_owned(), Error::message);
+    let (outcome, reason) = match write.outcome {
+        WriteOutcome::Executed => ("executed", None),
+        WriteOutcome::Failed => ("failed", Some(why())),
+        WriteOutcome::Unknown => ("unknown", Some(why())),
+    };
+
+    let (mut operations, is_complete) =
+        list(write.steps.iter().map(describe_step), MAX_OPERATIONS_BYTES);
+    if !is_complete {
+        // Otherwise a client could hide a change behind operations that have no effect.
+        let has_effect = |step: &&WriteStep| {
+            !matches!(step, WriteStep::Range(_) | WriteStep::Delete(_, Some(0)))
+        };
+        let changes = write.steps.iter().filter(has_effect);
+        (operations, _) = list(changes.map(describe_step), MAX_OPERATIONS_BYTES);
+    }
+
+    let mut fields = check_fields(&write.needs, &write.detail, None);
+    add_field(&mut fields, "outcome", Some(text(outcome)));
+    add_field(&mut fields, "reason", reason.as_deref().map(text));
+    add_field(&mut fields, "revision", write.revision.map(|revision| revision.0));
+    add_field(&mut fields, "operations", operations);
+    add_field(&mut fields, "truncated", (write.is_truncated || !is_complete).then_some(true));
+    fields
+}
+
+fn add_field(fields: &mut String, name: &str, json: Option<impl Display>) {
+    fields.extend(json.map(|json| format!(r#","{name}":{json}"#)));
+}
+
+/// Formats as many items as fit into `max_bytes` as a JSON array, or returns `None` if there are
+/// none. Also returns whether all items have fit.
+fn list(items: impl Iterator<Item = Value>, max_bytes: usize) -> (Option<String>, bool) {
+    let mut joined = String::new();
+    let mut is_complete = true;
+    for item in items.map(|item| item.to_string()) {
+        if joined.len() + item.len() + "[,]".len() > max_bytes {
+            is_complete = false;
+            break;
+        }
+        if !joined.is_empty() {
+            joined.push(',');
+        }
+        joined.push_str(&item);
+    }
+    ((!joined.is_empty()).then(|| format!("[{joined}]")), is_complete)
+}
+
+fn describe_need(need: &RequiredPermission) -> Option<Value> {
     Some(match need {
         RequiredPermission::Root => return None,
         RequiredPermission::Keys(access, range) => {
-            let mut keys = json!({ "access": access.name(), "key": shorten(&range.key) });
-            if !range.is_single() {
-                keys["range_end"] = shorten(&range.range_end).into();
-            }
-            keys
+            with_range(json!({ "access": access.name() }), range)
         }
         RequiredPermission::LeaseKeys(access, id) => {
             json!({ "access": access.name(), "lease": format!("{id:x}") })
@@ -242,10 +298,76 @@ fn describe(need: &RequiredPermission) -> Option<Value> {
     })
 }
 
+fn describe_step(step: &WriteStep) -> Value {
+    match step {
+        WriteStep::Range(range) => with_range(json!({ "type": "range" }), range),
+        WriteStep::Put(key, LeaseId::NONE) => json!({ "type": "put", "key": shorten(key) }),
+        WriteStep::Put(key, lease) => {
+            json!({ "type": "put", "key": shorten(key), "lease": format!("{lease:x}") })
+        }
+        WriteStep::Delete(range, None) => with_range(json!({ "type": "delete" }), range),
+        WriteStep::Delete(range, Some(deleted)) => {
+            with_range(json!({ "type": "delete", "deleted": deleted }), range)
+        }
+        WriteStep::RevokeLease(lease) => json!({ "type": "revoke", "lease": format!("{lease:x}") }),
+    }
+}
+
+fn with_range(mut object: Value, range: &KeyRange) -> Value {
+    object["key"] = shorten(&range.key).into();
+    if !range.is_single() {
+        object["range_end"] = shorten(&range.range_end).into();
+    }
+    object
+}
+
+fn text(text: &str) -> Value {
+    if text.len() <= MAX_TEXT_BYTES {
+        return text.into();
+    }
+    format!("{}…", String::from_utf8_lossy(&text.as_bytes()[..MAX_TEXT_BYTES])).into()
+}
+
 fn shorten(name: &[u8]) -> String {
     quote::escaped_up_to(name, MAX_NAME_BYTES)
 }
 
 fn now() -> humantime::Rfc3339Timestamp {
     humantime::format_rfc3339_micros(SystemTime::now().max(SystemTime::UNIX_EPOCH))
+}
+
+#[cfg(test)]
+mod tests {
+    use balsa_kv_statemachine::auth::Access;
+
+    use super::*;
+
+    fn parse(write: &WriteRecord) -> Value {
+        serde_json::from_str(&format!("{{{}}}", write_fields(write))).expect("parse the fields")
+    }
+
+    #[test]
+    fn a_line_is_bounded_and_padding_hides_no_change() {
+        let long = KeyRange { key: vec![0xfe; 5000].into(), range_end: vec![0xff; 5000].into() };
+        let mut write = WriteRecord {
+            needs: vec![RequiredPermission::Keys(Access::Read, long.clone()); 1000],
+            detail: "\0ü".repeat(100_000),
+            outcome: WriteOutcome::Executed,
+            steps: vec![WriteStep::Range(long.clone()); 500],
+            ..WriteRecord::default()
+        };
+        write.steps.extend(vec![WriteStep::Delete(long.clone(), Some(0)); 500]);
+        write.steps.push(WriteStep::Delete(KeyRange::single("victim"), Some(1)));
+
+        let line = parse(&write);
+        assert_eq!(
+            line["operations"],
+            json!([{ "type": "delete", "key": "victim", "deleted": 1 }])
+        );
+        assert_eq!(line["truncated"], true);
+
+        write.steps = vec![WriteStep::Delete(long, Some(1)); 1000];
+        assert_eq!(parse(&write)["truncated"], true);
+        assert!(write_fields(&write).len() < 400 << 10, "docs/security.md names this limit");
+    }
 }

@@ -12,7 +12,7 @@
 //!
 //! The JSON gateway calls the same gRPC services, so the same rules apply to it. The HTTP endpoints
 //! `/health`, `/livez`, `/readyz`, `/version` and `/metrics` need no authentication, and neither do
-//! the console's files.
+//! the console's files. `/debug/settings` requires the role `root`.
 
 mod audit;
 mod jwt;
@@ -28,7 +28,7 @@ use balsa_kv_service::Error;
 use balsa_kv_service::server::{Backend, Identity, network};
 use balsa_kv_statemachine::auth::{AuthError, Caller, RequiredPermission};
 use balsa_panics::lock;
-use http::{Extensions, HeaderValue, Request, header};
+use http::{Extensions, HeaderValue, Request, Version, header};
 use tonic::Status;
 
 use crate::metrics::Metrics;
@@ -233,6 +233,18 @@ impl Authenticator {
 
         request.extensions_mut().insert(AuthOutcome(anonymous.clone()));
         Ok(anonymous)
+    }
+
+    /// Checks that the caller of an HTTP page has the role `root`.
+    ///
+    /// A certificate identifies the caller only in a request that could also be a gRPC call. It
+    /// does not if a browser presents it for a web page, or a proxy for an HTTP/1 request.
+    pub(crate) async fn admit_to_page<B>(&self, request: &mut Request<B>) -> Result<(), Status> {
+        if request.version() != Version::HTTP_2 || request.headers().contains_key(header::ORIGIN) {
+            Call::from_extensions(request.extensions()).set_json();
+        }
+        // A page has no row in `RULES`, so it requires the role `root`.
+        self.check(request).await.map(drop)
     }
 
     /// Checks the caller against the [`Rule`] of the method. Returns whether the caller is an

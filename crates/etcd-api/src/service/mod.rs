@@ -32,7 +32,7 @@ use tonic::{Request, Status};
 
 use crate::config::ServerConfig;
 use crate::metrics::{KvMethod, Metrics};
-use crate::{convert, status};
+use crate::{convert, slow, status};
 
 pub(crate) use auth::AuthHandler;
 pub(crate) use cluster::ClusterHandler;
@@ -89,6 +89,12 @@ impl Deref for CallContext {
 
     fn deref(&self) -> &Context {
         &self.shared
+    }
+}
+
+impl Drop for CallContext {
+    fn drop(&mut self) {
+        slow::record_waits(&self.call, self.backend.waits());
     }
 }
 

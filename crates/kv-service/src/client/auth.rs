@@ -16,13 +16,13 @@ use balsa_kv_statemachine::auth::{
     Access, AuthChange, AuthError, AuthEvent, AuthStatus, Caller, Permission, ROOT,
     RequiredPermission,
 };
-use balsa_kv_statemachine::standby::StandbyCommand;
 use balsa_kv_statemachine::{KeyRange, KvReader, KvView, Operation};
 use balsa_memory_budget::Meter;
 use balsa_raft_driver::DriverLimits;
 use balsa_raft_runtime::environment::{Environment, watch};
 use tokio::sync::{Notify, Semaphore};
 
+use super::audit::{Auditor, PendingWrite, detail};
 use super::passwords::PasswordChecker;
 use super::reads::counted;
 use super::root::RootGate;
@@ -101,7 +101,7 @@ pub struct Identity {
     /// Returns whether the client's token is still valid, if it has one. A stream may outlive its
     /// token, and accepts no more requests then.
     pub is_token_valid: Option<Box<dyn Fn() -> bool + Send + Sync>>,
-    /// Records the permission checks, if there is an audit log.
+    /// Records the permission checks and the writes, if there is an audit log.
     pub auditor: Option<Arc<dyn Auditor>>,
 }
 
@@ -119,16 +119,6 @@ impl From<Caller> for Identity {
     fn from(caller: Caller) -> Identity {
         Identity { caller, ..Identity::default() }
     }
-}
-
-/// Records which of a client's requests were allowed and which were denied.
-pub trait Auditor: Send + Sync {
-    /// Records one check. `detail` describes a request that is not about keys, or is empty.
-    fn record(&self, needs: &[RequiredPermission], detail: &str, rejection: Option<&Error>);
-
-    /// Marks the call as allowed. The audit log uses this only for a call that involves no
-    /// permission check.
-    fn allow(&self);
 }
 
 /// What only a node in the same process offers.
@@ -240,26 +230,24 @@ impl Backend {
         self.authorize(&[RequiredPermission::Root], detail).await
     }
 
-    /// Authorizes a write, so that an unauthorized one does not reach the log.
-    pub(crate) async fn authorize_write(&self, operation: &Operation) -> Result<(), Error> {
+    /// Authorizes a write, so that an unauthorized one does not reach the log. If there is an audit
+    /// log, the caller must tell the result how the write goes on.
+    pub(super) async fn authorize_write(
+        &self,
+        operation: &Operation,
+    ) -> Result<Option<Box<PendingWrite>>, Error> {
         if !self.is_restricted() && self.identity.auditor.is_none() {
-            return Ok(());
+            return Ok(None);
         }
+
         let needs = balsa_kv_statemachine::auth::needs(operation);
         // Box this large future, so that it does not enlarge the future of every write.
-        Box::pin(self.authorize(&needs, &detail(operation))).await
-    }
-
-    /// Records in the audit log that the state machine denied a write that had passed the check on
-    /// this node.
-    pub(crate) fn record_rejection(&self, operation: &Operation, error: &Error) {
-        use AuthError::{EmptyUser, OldRevision, PermissionDenied};
-        if let Some(auditor) = &self.identity.auditor
-            && let Some(EmptyUser | OldRevision | PermissionDenied) = error.auth()
-        {
-            let needs = balsa_kv_statemachine::auth::needs(operation);
-            auditor.record(&needs, &detail(operation), Some(error));
+        if let Err(error) = Box::pin(self.check(&needs)).await {
+            return self.recorded(&needs, &detail(operation), Err(error));
         }
+
+        let auditor = self.identity.auditor.clone();
+        Ok(auditor.map(|auditor| Box::new(PendingWrite::new(auditor, operation.clone(), needs))))
     }
 
     /// Records the outcome of a permission check in the audit log, and returns that outcome
@@ -339,27 +327,6 @@ impl Backend {
     pub async fn catch_up(&self) -> Result<(), Error> {
         let Ok(_permit) = self.inner.auth.catching_up.try_acquire() else { return Ok(()) };
         if self.has_leader() { self.read_barrier().await } else { Ok(()) }
-    }
-}
-
-/// Describes an operation for the audit log. Its keys are logged separately.
-fn detail(operation: &Operation) -> String {
-    match operation {
-        Operation::Auth(change) => change.to_string(),
-        Operation::Compact(request) => format!("compact to revision {}", request.revision),
-        Operation::GrantLease(request) => format!("grant lease {:x}", request.lease),
-        Operation::Standby(command) => match command.as_ref() {
-            StandbyCommand::Promote(revision) => format!("promote at revision {revision}"),
-            StandbyCommand::ForcePromote { .. } => "promote by force".to_owned(),
-            _ => String::new(),
-        },
-        Operation::Alarm(request) => {
-            format!(
-                "{:?} {} of member {:x}",
-                request.action, request.alarm.kind, request.alarm.member
-            )
-        }
-        _ => String::new(),
     }
 }
 

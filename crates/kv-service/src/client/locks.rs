@@ -109,14 +109,19 @@ impl Backend {
         let request = queue::enqueue(put);
         check_txn(&request, u64::MAX)?;
         let operation = Operation::Txn(request);
-        let admitted = self.admit_write(&operation).await?;
+        let mut audit = self.authorize_write(&operation).await?;
+        let admitted = self.admit_write(&operation).await;
+        if let (Some(audit), Err(error)) = (&mut audit, &admitted) {
+            audit.reject(error);
+        }
+        let admitted = admitted?;
 
         let backend = self.clone();
         // Write in a separate task, so that the write survives a cancelled caller. The task's
         // result is then dropped, and its `DeleteOnDrop` deletes the key.
         let enqueued = self.inner.runtime.spawn(Trace::continue_in(async move {
-            let Response::Txn(response) = backend.replicate(&operation, admitted).await?.response
-            else {
+            let written = backend.replicate(&operation, admitted, audit).await?;
+            let Response::Txn(response) = written.response else {
                 unreachable!("the response to a transaction is a txn response")
             };
             let is_created = response.succeeded;

@@ -10,6 +10,7 @@
 //! Every client has [accounts](crate::memory) that track its use of memory and threads. A client
 //! that has used up its share must wait.
 
+mod audit;
 mod auth;
 mod backup;
 mod browse;
@@ -30,6 +31,7 @@ mod store;
 mod telemetry;
 mod tokens;
 mod versions;
+mod waits;
 mod watch;
 mod writes;
 
@@ -68,7 +70,8 @@ use crate::memory::MemoryLimit;
 use crate::quota::Quota;
 use crate::space::{SpaceLimit, WriteLimits};
 
-pub use auth::{Auditor, AuthConfig, Identity};
+pub use audit::{Auditor, WriteOutcome, WriteRecord, WriteStep, is_denial};
+pub use auth::{AuthConfig, Identity};
 pub use backup::Backup;
 pub use browse::BrowsePage;
 pub use leases::LeaseCounts;
@@ -80,10 +83,12 @@ pub use renewals::RenewalBatch;
 pub use root_password::{RootPassword, UnusableRoot};
 pub use server::PeerHandler;
 pub use versions::FormatVersions;
+pub use waits::Waits;
 pub use watch::{NodeWatchStream, StreamItem};
 
 use auth::NodeAuth;
 use renewals::{LeaseQueue, LeaseTracker};
+use waits::WaitTotals;
 
 /// The number of read threads that are used without a permit from a pool. They serve backups, one
 /// hash computation, and the two loops that deliver watch events.
@@ -246,6 +251,7 @@ pub struct Backend {
     /// Whether a server reports [`MeteredResponse::took`]. An embedded client times its whole call
     /// instead.
     is_timed: bool,
+    waits: WaitTotals,
 }
 
 impl fmt::Debug for Backend {
@@ -381,7 +387,8 @@ impl Backend {
     pub(crate) fn for_node(inner: Arc<Inner>) -> Backend {
         let identity = Identity::from(Caller::Node);
         let accounts = Arc::clone(&inner.own_accounts);
-        Backend { inner, identity: Arc::new(identity), accounts, copies: 1, is_timed: false }
+        let waits = WaitTotals::default();
+        Backend { inner, identity: Arc::new(identity), accounts, copies: 1, is_timed: false, waits }
     }
 
     /// Returns a backend that charges its use of memory and threads to `accounts`.
@@ -390,7 +397,7 @@ impl Backend {
     pub fn with_accounts(&self, accounts: Arc<Accounts>, copies: u64) -> Backend {
         let inner = Arc::clone(&self.inner);
         let identity = Arc::clone(&self.identity);
-        Backend { inner, identity, accounts, copies, is_timed: true }
+        Backend { inner, identity, accounts, copies, is_timed: true, waits: WaitTotals::default() }
     }
 
     /// The resources that the clients of this node share.

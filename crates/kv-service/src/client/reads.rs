@@ -21,7 +21,6 @@
 //! other programs. Instead, they yield explicitly while this member has writes in flight; see
 //! [`Inner::yielding`].
 
-use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -178,20 +177,12 @@ impl Backend {
     ///
     /// [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
     pub async fn read_barrier(&self) -> Result<(), Error> {
-        // Only a read that has to wait can be slow.
-        let mut start = None;
-        let mut read_index = pin!(self.inner.replica.read_index());
-        let result = poll_fn(|context| {
-            let result = read_index.as_mut().poll(context);
-            if result.is_pending() {
-                start.get_or_insert_with(Instant::now);
-            }
-            result
-        })
-        .await;
+        let read_index = pin!(self.inner.replica.read_index());
+        let mut read_index = self.for_quorum(read_index).always_timed();
+        let result = (&mut read_index).await;
 
         let counters = &self.inner.read_indexes;
-        if start.is_some_and(|start| start.elapsed() > SLOW_READ_INDEX) {
+        if read_index.finish() > SLOW_READ_INDEX {
             counters.slow.fetch_add(1, Ordering::Relaxed);
         }
         if result.is_err() {
@@ -243,10 +234,11 @@ impl Backend {
 
         loop {
             let accounts = &self.accounts;
-            let mut meter = self.meter(accounts.responses.acquire(bytes).await);
+            let memory = self.in_queue(pin!(accounts.responses.acquire(bytes))).await;
+            let mut meter = self.meter(memory);
 
             let threads = if is_quick { &accounts.quick_reads } else { &accounts.long_reads };
-            let thread = Mutex::new(threads.acquire(1).await);
+            let thread = Mutex::new(self.in_queue(pin!(threads.acquire(1))).await);
             let view = view.cloned().unwrap_or_else(|| self.inner.reader.view());
             let (view, _caller) = while_caller_waits(self.inner.yielding(view));
 

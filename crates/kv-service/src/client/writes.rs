@@ -6,6 +6,7 @@
 //!          memory, checks alarms and disk space       is no leader
 //! ```
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use balsa_memory_budget::{Meter, Permit, SMALL_BYTES};
 use balsa_panics::lock;
 use bytes::Bytes;
 
+use super::audit::PendingWrite;
 use super::{Backend, MeteredResponse};
 use crate::deletes::{Admission, DeleteGuard};
 use crate::error::{Error, from_raft};
@@ -37,15 +39,17 @@ impl Backend {
         &self,
         operation: Operation,
     ) -> Result<MeteredResponse<Response>, Error> {
-        let admitted = self.admit_write(&operation).await?;
-        self.replicate(&operation, admitted).await
+        let mut audit = self.authorize_write(&operation).await?;
+        let admitted = self.in_queue(pin!(self.admit_write(&operation))).await;
+        if let (Some(audit), Err(error)) = (&mut audit, &admitted) {
+            audit.reject(error);
+        }
+        self.replicate(&operation, admitted?, audit).await
     }
 
-    /// Runs all checks that precede the proposal of a write, and waits until there is memory for
-    /// the write.
+    /// Runs the checks that precede the proposal of an authorized write, and waits until there is
+    /// memory for the write.
     pub(super) async fn admit_write(&self, operation: &Operation) -> Result<AdmittedWrite, Error> {
-        self.authorize_write(operation).await?;
-
         // If disk space is tight, catch up before measuring a bulk delete. A lagging member would
         // miss the newest keys and underestimate the cost.
         if operation.deletes_in_bulk() && !lock(&self.inner.space.deletes).is_ample() {
@@ -99,16 +103,24 @@ impl Backend {
         &self,
         operation: &Operation,
         admitted: AdmittedWrite,
+        mut audit: Option<Box<PendingWrite>>,
     ) -> Result<MeteredResponse<Response>, Error> {
         let AdmittedWrite { payload, in_flight, quota, delete } = admitted;
+        if let Some(audit) = &mut audit {
+            audit.propose();
+        }
         let written =
             self.inner.replica.write(codec::FORMAT, payload, Some(Arc::new((in_flight, delete))));
-        let Reply { outcome, took, view } = written.await.map_err(from_raft)?;
+        let result = self.for_quorum(pin!(written)).await.map_err(from_raft);
         drop(quota);
 
-        let outcome = outcome.map_err(|error| self.inner.explain_no_space(error.into()));
+        if let Some(audit) = audit {
+            Box::pin(audit.finish(self, &result)).await;
+        }
+        let Reply { outcome, took, view, .. } = result?;
+        self.exclude_from_quorum(took);
 
-        match outcome.inspect_err(|error| self.record_rejection(operation, error))? {
+        match outcome.map_err(|error| self.inner.explain_no_space(error.into()))? {
             Response::Deferred(outline) => {
                 let view = view.expect("a deferred response comes with a view");
                 let deferred = Box::pin(self.read_deferred(&view, operation, *outline)).await?;
@@ -190,7 +202,7 @@ impl Backend {
         // Other deletes may have used up `limit` while the scan was waiting for its turn.
         let guard = DeleteGuard::default();
         let mut reports = self.inner.replica.space_reports();
-        let mut timeout = std::pin::pin!(self.inner.replica.sleep(self.inner.replica.timeout));
+        let mut timeout = pin!(self.inner.replica.sleep(self.inner.replica.timeout));
         loop {
             match budget().admit(operation, bytes, &guard) {
                 Admission::Admitted => return Ok(guard),

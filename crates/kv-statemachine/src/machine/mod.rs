@@ -228,6 +228,7 @@ impl KvStateMachine {
             let mut start = (self.clock)();
 
             while let Some(entry) = rest.split_off_first() {
+                let revision = writer.revision;
                 let compact_revision = writer.compact_revision;
                 let outcome = match self.execute(&mut writer, entry, entries, is_awaited) {
                     // The entry is too large for one commit, so it cannot be applied until the log
@@ -246,7 +247,9 @@ impl KvStateMachine {
                 // A single entry is timed together with its commit.
                 let now = if entries.len() > 1 { (self.clock)() } else { start };
                 let took = now - start;
-                replies.push(outcome.map(|outcome| Reply { took, ..Reply::new(outcome) }));
+                let has_new_revision = writer.revision != revision;
+                let reply = |outcome| Reply { took, has_new_revision, ..Reply::new(outcome) };
+                replies.push(outcome.map(reply));
                 start = now;
                 if writer.is_full() {
                     break;

@@ -19,14 +19,17 @@ pub struct Reply {
     /// How long this replica took to apply the command; zero unless the state machine
     /// [has a clock](crate::KvStateMachine::set_clock).
     pub took: Duration,
+    /// Whether the command has raised the store's revision. If not, the revision in its response is
+    /// that of an earlier command.
+    pub has_new_revision: bool,
     /// The view from which to read a [`Response::Deferred`]. `None` for any other outcome.
     pub view: Option<Box<KvView>>,
 }
 
 impl Reply {
-    /// Creates a reply whose `took` is zero.
+    /// Creates a reply that has nothing but the outcome.
     pub fn new(outcome: Result<Response, KvError>) -> Reply {
-        Reply { outcome, took: Duration::ZERO, view: None }
+        Reply { outcome, took: Duration::ZERO, has_new_revision: false, view: None }
     }
 
     /// Reads a deferred response in full, with no memory limit. `entry` is the log entry that

@@ -19,7 +19,7 @@ use crate::mvcc::listed::ListedRanges;
 use crate::mvcc::overlay::{Overlay, RowCache};
 use crate::mvcc::pages::PageCounts;
 use crate::mvcc::range::range;
-use crate::mvcc::rows::{LATEST, MARKS};
+use crate::mvcc::rows::{Change, LATEST, MARKS, changes};
 use crate::mvcc::snapshot::Snapshot;
 use crate::read::hash::{self, HashPart, LargeValues};
 use crate::state::alarms::Alarms;
@@ -369,6 +369,20 @@ impl KvView {
         id: LeaseId,
     ) -> impl Iterator<Item = Result<Bytes, StorageError>> + '_ {
         leases::keys(self.view.as_ref(), id)
+    }
+
+    /// The keys that a revision has written or deleted, in order. Some may be missing unless the
+    /// revision is later than [`KvView::compact_revision`].
+    ///
+    /// # Panics
+    ///
+    /// If the revision is negative.
+    pub fn changed_keys(
+        &self,
+        revision: i64,
+    ) -> impl Iterator<Item = Result<Bytes, StorageError>> + '_ {
+        let changes = changes(self.view.as_ref(), Change::first_of(revision), revision);
+        changes.map(|change| Ok(change?.key))
     }
 
     /// All leases, ordered by id. Negative ids come last.

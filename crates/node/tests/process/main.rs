@@ -70,6 +70,7 @@ mod reads;
 mod rebuilds;
 mod restores;
 mod revision_bump;
+mod slow_requests;
 mod traces;
 mod versions;
 mod wal_dir;

@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::report::Report;
 use crate::commands::{endpoint, member};
-use crate::connection::Connection;
+use crate::connection::{Connection, only_address};
 use crate::failure::{ExitKind, Failure};
 use crate::settings::Settings;
 
@@ -69,7 +69,9 @@ fn responder(status: &StatusResponse) -> u64 {
 }
 
 fn describe(member: etcdserverpb::Member, status: Result<StatusResponse, Failure>) -> Member {
-    let etcdserverpb::Member { id, name, client_ur_ls: client_urls, is_learner, .. } = member;
+    let etcdserverpb::Member { id, name, client_ur_ls, is_learner, .. } = member;
+    // etcd accepts a password in a member's URL.
+    let client_urls = client_ur_ls.iter().map(|url| only_address(url)).collect();
     let member = Member { id, name, client_urls, is_learner, ..Member::default() };
     let status = match status {
         Ok(status) => status,

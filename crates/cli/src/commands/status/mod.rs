@@ -58,6 +58,17 @@ pub(crate) async fn run(globals: &GlobalFlags) -> Result<(), Failure> {
     if report.can_serve { Ok(()) } else { Err(Failure::reported()) }
 }
 
+/// Returns the status as text, followed by its notes.
+///
+/// # Errors
+/// The cluster rejects the user.
+pub(super) async fn describe(settings: &Settings) -> Result<String, Failure> {
+    let report = query_all(settings).await?;
+    let mut text = report.to_text();
+    text.extend(report.notes.iter().map(|note| format!("\n{note}\n")));
+    Ok(text)
+}
+
 async fn query_all(settings: &Settings) -> Result<Report, Failure> {
     let endpoints = &settings.endpoints;
     let mut queries: FuturesUnordered<_> = (0..endpoints.len())
@@ -121,7 +132,7 @@ async fn query(settings: &Settings, endpoint: &str) -> Result<Report, Failure> {
 }
 
 /// Logs in. If the server knows no leader, this fails at once instead of waiting for an election.
-async fn log_in_if_leader_is_known(
+pub(super) async fn log_in_if_leader_is_known(
     connection: &mut Connection,
     settings: &Settings,
 ) -> Result<(), Failure> {

@@ -252,7 +252,6 @@ async fn the_audit_log_says_who_did_what() {
         r#""ann" "etcdserverpb.KV/Range" false [{"access":"read","key":"a","range_end":"z"}]"#,
         r#""" "etcdserverpb.KV/Put" false"#,
         r#""root" "etcdserverpb.Auth/Authenticate" false"#,
-        r#""ann" "etcdserverpb.KV/Put" false"#,
     ];
     assert_eq!(lines[lines.len() - expected.len()..], expected);
 }

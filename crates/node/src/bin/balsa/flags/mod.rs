@@ -91,7 +91,9 @@ pub(crate) fn read(
 
     let values = values.with_variables(otel_variables);
     values.check(&mut warnings)?;
-    let config = Settings::new(values, &mut warnings)?;
+    let reported_settings = values.reported();
+    let mut config = Settings::new(values, &mut warnings)?;
+    config.api.reported_settings = reported_settings;
     let is_forced = config.cluster.force_new_cluster || config.cluster.force_from_epoch.is_some();
     if config.revision_bump > 0 && !is_forced && config.restore_from.is_none() {
         let needed = "--force-new-cluster or --restore-from";
@@ -145,7 +147,8 @@ mod tests {
 
     /// The configuration in a form that can be compared, and the warnings.
     fn described(line: &str) -> (String, Vec<String>) {
-        let (config, warnings) = serve_config(line, &[]);
+        let (mut config, warnings) = serve_config(line, &[]);
+        config.api.reported_settings.clear();
         (format!("{config:?}"), warnings)
     }
 

@@ -316,7 +316,7 @@ flags! {
     ROOT_PASSWORD: Text("root-password", "");
     /// like --root-password, with the password in this file
     ROOT_PASSWORD_FILE: Text("root-password-file", "");
-    /// append every permission check to this file
+    /// append every permission check, and what each write did, to this file
     AUDIT_LOG_PATH: Text("audit-log-path", ""),
         given => config.api.audit_log = value.path();
 
@@ -539,6 +539,51 @@ flags! {
         flag("config", Bool, "false", Ignored("use --config-file")),
     ]
 }
+
+/// The flags of the type `Text` whose values may appear in a bug report. The values of all others
+/// are redacted. The flags for keys and certificates are not listed, because people sometimes set
+/// them to a file's contents instead of its path.
+pub(super) const REPORTED_TEXTS: &[Flag] = &[
+    NAME,
+    DATA_DIR,
+    WAL_DIR,
+    QUOTA_BACKEND_BYTES,
+    INITIAL_CLUSTER_STATE,
+    DISCOVERY_SRV,
+    DISCOVERY_SRV_NAME,
+    CIPHER_SUITES,
+    TLS_MIN_VERSION,
+    TLS_MAX_VERSION,
+    HOST_WHITELIST,
+    AUDIT_LOG_PATH,
+    LOG_LEVEL,
+    LOG_FORMAT,
+    LOG_OUTPUTS,
+    METRICS,
+    AUTO_COMPACTION_MODE,
+    AUTO_COMPACTION_RETENTION,
+    FEATURE_GATES,
+    FORCE_FROM_EPOCH,
+    FORCE_MEMBER,
+    BOOTSTRAP_MEMBER,
+    MEMORY_LIMIT,
+    DISK_RESERVE_BYTES,
+    LOG_STORE,
+];
+
+/// The flags whose values may appear in a bug report if they are lists of `URL` or `NAME=URL`, and
+/// each URL has nothing but a scheme and an address.
+pub(super) const REPORTED_URLS: &[Flag] = &[
+    LISTEN_PEER_URLS,
+    LISTEN_CLIENT_URLS,
+    LISTEN_CLIENT_HTTP_URLS,
+    LISTEN_METRICS_URLS,
+    INITIAL_ADVERTISE_PEER_URLS,
+    ADVERTISE_CLIENT_URLS,
+    INITIAL_CLUSTER,
+    JOIN,
+    RELOCATE,
+];
 
 pub(crate) const DISCOVERY: Flag = flag("discovery", Text, "", Removed);
 

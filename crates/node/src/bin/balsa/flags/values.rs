@@ -139,6 +139,28 @@ impl Values {
         self.given.extend(flags.into_iter().map(|(flag, text)| (flag.name, text)));
     }
 
+    /// The flags that are set, for a bug report. A value is redacted unless it is a valid boolean,
+    /// number or duration, or [`REPORTED_TEXTS`] or [`REPORTED_URLS`] allows it.
+    pub(crate) fn reported(&self) -> BTreeMap<String, String> {
+        let is_url = |item: &str| {
+            let named = item.split_once('=').filter(|(name, _)| !name.contains(':'));
+            Url::parse(named.map_or(item, |(_, url)| url).trim()).is_ok()
+        };
+        let report = |flag: &Flag| {
+            let value = self.given(*flag)?;
+            let is_shown = match flag.kind {
+                Kind::Bool => value.switch().is_ok(),
+                Kind::Number => parse_integer(value.text).is_some(),
+                Kind::Time => value.time().is_ok(),
+                Kind::Text if REPORTED_URLS.contains(flag) => value.text.split(',').all(is_url),
+                Kind::Text => REPORTED_TEXTS.contains(flag),
+            };
+            let text = if is_shown { value.text } else { "(redacted)" };
+            Some((flag.name.to_owned(), text.to_owned()))
+        };
+        FLAGS.iter().filter_map(report).collect()
+    }
+
     fn is_default(&self, flag: Flag) -> bool {
         let value = self.text(flag);
         let default = flag.default;
