@@ -62,6 +62,8 @@ test-docs: docs
 		'kvctl put /app/orders/1 apple && kvctl put /app/orders/2 pear && kvctl del --prefix /app/orders/' \
 		'until kvctl backup verify archive | grep "restored is 4"; do sleep 1; done'
 	scripts/tutorial $(TARGET_DIR)/debug docs/operations/standby.md
+	scripts/tutorial $(TARGET_DIR)/debug docs/operations/encryption.md 'balsa 2>source.log &' \
+		'until kvctl endpoint health; do sleep 1; done'
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/client.md 'balsa dev >dev.log &' \
 		'until grep -q "is ready" dev.log; do sleep 1; done' remote
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/embedding.md embed \

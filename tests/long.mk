@@ -60,7 +60,7 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: test-long bench bench-clients bench-engines faults doc-check proto-check sim sim-nodes instructions fuzz compat $(LONG_PARTS:%=long-%)
+.PHONY: test-long bench bench-clients bench-encryption bench-engines faults doc-check proto-check sim sim-nodes instructions fuzz compat $(LONG_PARTS:%=long-%)
 
 test-long: ## Run all that .ci/run leaves out, for hours; PARTS="compat fuzz" selects parts (docs/testing.md)
 	$(if $(filter-out $(LONG_PARTS),$(PARTS)),$(error PARTS must be among: $(LONG_PARTS)))
@@ -79,6 +79,10 @@ bench: embedded-clients $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench
 bench-clients: build ## Compare the CPU time of balsa-client with that of etcd-client
 	@scripts/deps engines
 	$(WITH_ROCKSDB) cargo run $(TOOLS) --release --package balsa-clients -- --balsa $(abspath $(BALSA)) --rounds $(ROUNDS)
+
+bench-encryption: ## Measure the CPU time that encryption adds to backups, with the binaries of `make build` or PROFILE=dist
+	@scripts/deps
+	$(WITH_ROCKSDB) scripts/bench-encryption $(dir $(BALSA)) $(ROUNDS) $(SCALE)
 
 bench-engines: ## Compare the Raft engine with openraft and d-engine; ARGS="--modes memory" passes flags
 	@scripts/deps engines
@@ -143,9 +147,10 @@ long-nodes: build $(TARGET_DIR)/etcd/etcd
 	PROCESS_TESTS_FLAGS=--log-store=rocksdb cargo test $(FULL) --test process $(ONE_AT_A_TIME) --ignored crashes:: durability::
 
 # Upgrade a cluster from the latest release and roll it back, then build that release's examples on
-# the current crates. RELEASED_BALSA may name the release's server, which is otherwise built once.
+# the current crates. RELEASED_BALSA and RELEASED_KVCTL may name the release's programs, which are
+# otherwise built once.
 long-upgrade: extended
-	[[ -n $${RELEASED_BALSA:-} ]] || scripts/released
+	[[ -n $${RELEASED_BALSA:-} && -n $${RELEASED_KVCTL:-} ]] || scripts/released
 	PROCESS_TESTS_ON="$(EXTENDED_DIR)/balsa" cargo test --locked --test storage $(ONE_AT_A_TIME) --ignored $(UPGRADE_TEST)
 	scripts/released --programs
 

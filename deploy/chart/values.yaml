@@ -124,6 +124,12 @@ backup:
   # the same files as tls.secret, and defaults to tls.secret. If authentication is enabled and
   # rootPassword is not set, the certificate must name a user with the root role.
   secret: ""
+  # An existing Secret with a key file from `age-keygen`, and the file's name in that Secret. The
+  # nightly backups and the recorder's archive are encrypted with it, and the members use it for
+  # `restore`, `restoreFromUpload` and `recorder.rebuild`.
+  encryption:
+    secret: ""
+    key: backup.key
   resources:
     requests: {cpu: 50m, memory: 64Mi}
 

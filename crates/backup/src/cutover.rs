@@ -217,6 +217,7 @@ impl<'a> Cutover<'a> {
                 self.log(&format!("ignoring the archive: {error}"));
                 Ok(())
             }
+            Error::Key(_) => Err(error),
             _ => Err(Error::Rejected(format!(
                 "{error}. To promote the standby as it is, although the archive may have later \
                  writes, add --ignore-archive"
@@ -383,6 +384,11 @@ impl<'a> Cutover<'a> {
         archive: &Archive,
         cutover: wire::Cutover,
     ) -> Result<wire::Cutover, Error> {
+        // A missing key must be noticed before the source is stopped. Later steps handle an outage.
+        if let Ok(Err(error @ Error::Key(_))) = timeout(self.timeout, archive.end()).await {
+            return Err(unfinished(error));
+        }
+
         self.log(&format!("resuming the cutover at revision {}", cutover.revision));
         let endpoints = &cutover.source_endpoints;
         let listening = self.source.listening(endpoints).await;

@@ -49,7 +49,8 @@ pub enum Error {
         /// The cause.
         r#source: io::Error,
     },
-    /// An object of the archive is damaged, missing or from another archive.
+    /// An object of the archive is damaged, missing or from another archive, or a snapshot file is
+    /// damaged.
     #[error("{problem}{}", restorable(*.last_revision))]
     Broken {
         /// The object, and what is wrong with it.
@@ -57,6 +58,10 @@ pub enum Error {
         /// The last revision that can still be restored despite the broken object, if there is one.
         last_revision: Option<i64>,
     },
+    /// A backup needs a key that was not given, or the key file cannot be used. The message says
+    /// which key, or what is wrong with the file.
+    #[error("{0}")]
+    Key(String),
     /// Another recorder has written the object that this one was about to write.
     #[error("another recorder has written {0}: run only one recorder for each archive")]
     SecondRecorder(String),
@@ -134,7 +139,7 @@ impl From<Status> for Error {
     }
 }
 
-fn restorable(revision: Option<i64>) -> String {
+pub(crate) fn restorable(revision: Option<i64>) -> String {
     let sentence = |last| format!("; the last revision before it that can be restored is {last}");
     revision.map(sentence).unwrap_or_default()
 }

@@ -13,6 +13,8 @@
 //! The [`Archive`] stores the snapshots and the events. Besides being the backup, it is a buffer
 //! between the source and a standby, so a slow standby does not affect the source.
 //!
+//! With a [`KeyFile`], the archive and the snapshot files are encrypted.
+//!
 //! The design and its limits are in docs/adr/0022-backups.md.
 //!
 //! # Example
@@ -41,6 +43,7 @@
 //! |---|---|
 //! | `cluster` | connections, and the calls that the other modules share |
 //! | `archive` | the objects and their storage; reading, listing, verifying and pruning them |
+//! | `encryption` | key files, the file format of age, and encrypted snapshot files |
 //! | `history` | whether a source still has the recorded history |
 //! | `record` | the watch, the polls and the snapshots that fill an archive |
 //! | `restore` | from an archive to a snapshot file |
@@ -52,6 +55,7 @@
 mod archive;
 mod cluster;
 mod cutover;
+mod encryption;
 mod error;
 mod fence;
 mod history;
@@ -68,12 +72,13 @@ pub use archive::{Archive, PruneReport, RestorableRange, SnapshotHash, Storage, 
 pub use balsa_raft_storage::files::PartialFile;
 pub use cluster::Connector;
 pub use cutover::Cutover;
+pub use encryption::{KeyFile, SnapshotFile, SnapshotWriter, is_encrypted};
 pub use error::Error;
 pub use fence::{fence, is_fence_id, unfence};
 pub use progress::ProgressBar;
 pub use rebuild::{Rebuild, RebuildConfig, RebuildPlan, RebuildState, Survivor};
 pub use record::{Recorder, RecorderConfig, RecorderStatus};
-pub use replace::replace_snapshot;
+pub use replace::{replace_encrypted_snapshot, replace_snapshot};
 pub use restore::{REVISION_BUMP, RestorePoint, RestoreReport, RestoreRequest};
 pub use standby::{Standby, lag};
 pub use time::Timestamp;

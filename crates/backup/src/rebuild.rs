@@ -151,11 +151,21 @@ impl Archive {
     ///
     /// # Errors
     ///
-    /// [`Error::Storage`]. The call is safe to repeat.
+    /// [`Error::Storage`], or [`Error::Key`] if the rebuild is unfinished and the key is missing.
+    /// The call is safe to repeat.
     pub async fn finish_rebuild(&self, cluster: u64) -> Result<bool, Error> {
+        let is_unfinished = |head: &Head| {
+            head.claim.is_some_and(|claim| claim.cluster == cluster && claim.approval != 0)
+        };
+        // Usually there is nothing to write, and then no key is needed.
+        let label = self.labels().end().await?.head.unwrap_or_default();
+        if !is_unfinished(&label) {
+            return Ok(label.current_cluster() == cluster);
+        }
+
         loop {
             let mut head = self.end().await?.head.unwrap_or_default();
-            if !head.claim.is_some_and(|claim| claim.cluster == cluster && claim.approval != 0) {
+            if !is_unfinished(&head) {
                 return Ok(head.current_cluster() == cluster);
             }
             head.spend_approval();
@@ -177,7 +187,7 @@ impl Archive {
     }
 
     /// Whether `cluster` was ever marked as replaced by another cluster. The check is cheap,
-    /// because it does not list the segments.
+    /// because it does not list the segments. It needs no key.
     ///
     /// The mark is never removed. So after a result of `true`, call [`Archive::current_cluster`] to
     /// find out whether `cluster` has become the current cluster again.
@@ -186,7 +196,7 @@ impl Archive {
     ///
     /// [`Error::Storage`], or [`Error::Rejected`] if there is no archive.
     pub async fn may_be_superseded(&self, cluster: u64) -> Result<bool, Error> {
-        self.check_format().await?;
+        self.labels().check_format().await?;
         self.has_marker(RebuildMarker::Superseded { cluster }).await
     }
 
@@ -204,13 +214,14 @@ impl Archive {
         )
     }
 
-    /// The id of the cluster that was recorded or rebuilt last; 0 if there is none.
+    /// The id of the cluster that was recorded or rebuilt last; 0 if there is none. This needs no
+    /// key.
     ///
     /// # Errors
     ///
     /// [`Error::Storage`].
     pub async fn current_cluster(&self) -> Result<u64, Error> {
-        Ok(self.end().await?.head.unwrap_or_default().current_cluster())
+        Ok(self.labels().end().await?.head.unwrap_or_default().current_cluster())
     }
 }
 
@@ -231,8 +242,8 @@ impl Rebuild {
     ///
     /// # Errors
     ///
-    /// [`Error::Rejected`] if the operator must restore by hand, or [`Error::File`]. An outage of the
-    /// archive is not an error.
+    /// [`Error::Rejected`] if the operator must restore by hand, [`Error::Key`], or
+    /// [`Error::File`]. An outage of the archive is not an error.
     pub async fn poll(
         &mut self,
         id: u64,
@@ -392,7 +403,7 @@ impl Rebuild {
         let highest = self.archive.highest_revision().await?.max(replayed.replay.revision().0);
         let first_revision = self.archive.reserve(highest, REVISION_BUMP).await?;
         let database = scratch_file(directory)?;
-        replayed.write(&database, directory, first_revision)?;
+        replayed.write(&mut &database, directory, first_revision)?;
         Ok(Restored { id, head, database, first_revision })
     }
 

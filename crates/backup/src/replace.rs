@@ -1,12 +1,12 @@
 //! Replaces a snapshot file with a newer one, unless that would lose the history in it.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead as _, BufReader};
+use std::io;
 use std::path::{self, Path};
 
 use balsa_kv_statemachine::backup::{BackupError, find_break};
 
-use crate::archive::SnapshotHash;
+use crate::encryption::{KeyFile, SnapshotFile};
 use crate::error::Error;
 
 /// Renames the snapshot `new` to `old`, provided that it continues the history of that snapshot.
@@ -16,10 +16,31 @@ use crate::error::Error;
 ///
 /// [`Error::Rejected`] if the histories differ, or [`Error::File`]. Both files are kept then.
 pub fn replace_snapshot(old: &Path, new: &Path) -> Result<(), Error> {
-    let open = |path| File::open(path).map_err(Error::file(path));
-    match find_break(open(old)?, open(new)?) {
+    replace_encrypted_snapshot(old, new, None)
+}
+
+/// Like [`replace_snapshot`], for files that may be encrypted.
+///
+/// # Errors
+///
+/// Those of [`replace_snapshot`], and [`Error::Key`] if the key of either file is missing.
+pub fn replace_encrypted_snapshot(
+    old: &Path,
+    new: &Path,
+    keys: Option<&KeyFile>,
+) -> Result<(), Error> {
+    let open =
+        |path| SnapshotFile::unverified(File::open(path).map_err(Error::file(path))?, path, keys);
+    let later = open(new)?;
+    let found = match open(old) {
+        Ok(earlier) => find_break(earlier, later),
+        Err(Error::Broken { .. }) => Ok(None),
+        Err(error) => return Err(error),
+    };
+
+    match found {
         Ok(None) | Err(BackupError::Invalid(_)) => {}
-        Ok(Some(_)) if !is_intact(open(old)?).map_err(Error::file(old))? => {}
+        Ok(Some(_)) if !is_intact(&open(old)?)? => {}
         Ok(Some(why)) => {
             return Err(Error::Rejected(format!(
                 "{} is kept, because the cluster has another history: {why}. The new snapshot is \
@@ -39,16 +60,9 @@ pub fn replace_snapshot(old: &Path, new: &Path) -> Result<(), Error> {
     rename().map_err(Error::file(old))
 }
 
-/// Whether a snapshot matches the SHA-256 at its end.
-fn is_intact(file: File) -> io::Result<bool> {
-    let mut file = BufReader::with_capacity(128 << 10, file);
-    let mut hash = SnapshotHash::default();
-    loop {
-        let bytes = file.fill_buf()?.len();
-        if bytes == 0 {
-            return Ok(hash.finish().is_some());
-        }
-        hash.update(file.buffer());
-        file.consume(bytes);
+fn is_intact(snapshot: &SnapshotFile) -> Result<bool, Error> {
+    match snapshot.verify() {
+        Err(Error::Broken { .. }) => Ok(false),
+        verified => verified.map(|()| true),
     }
 }

@@ -12,6 +12,7 @@ use balsa_proto::balsa::standby::v1::{Generation, Halt, Segment, SnapshotManifes
 
 use crate::PartialFile;
 use crate::archive::{Archive, Next, SegmentReader, history_ends, too_early};
+use crate::encryption::SnapshotWriter;
 use crate::error::Error;
 use crate::time::Timestamp;
 
@@ -25,7 +26,7 @@ pub const REVISION_BUMP: u64 = 1_000_000_000;
 const DOWNLOAD_SHARE: f64 = 0.4;
 const REPLAY_SHARE: f64 = 0.5;
 
-/// How much of a restored file is written or read at a time.
+/// How much of a restored file is written at a time.
 const BUFFER_BYTES: usize = 256 << 10;
 
 /// The moment to restore.
@@ -87,7 +88,7 @@ pub struct RestoreReport {
 
 impl Archive {
     /// Writes the newest snapshot to a file unchanged, and returns its number. Use this file to
-    /// create a standby.
+    /// create a standby. If the archive was given [keys](Archive::with_keys), the file is encrypted.
     ///
     /// `progress` gets fractions from 0 to 1. The file gets its name only once it is complete and
     /// synced, and only its owner can read it. This blocks the thread while it writes.
@@ -95,11 +96,14 @@ impl Archive {
     /// # Errors
     ///
     /// [`Error::Rejected`] if the archive has no snapshot, [`Error::Broken`] if the snapshot is
-    /// damaged, and [`Error::Storage`] or [`Error::File`] if reading or writing fails.
+    /// damaged, [`Error::Key`] if its key is missing, and [`Error::Storage`] or [`Error::File`] if
+    /// reading or writing fails.
     pub async fn download(&self, path: &Path, progress: &mut dyn FnMut(f64)) -> Result<u64, Error> {
         let (snapshot, _) = self.plan(RestorePoint::Latest, None).await?;
         let file = PartialFile::create(path).map_err(Error::file(path))?;
-        self.download_to(&snapshot, file.as_file(), path, progress).await?;
+        let mut out = SnapshotWriter::new(file.as_file(), self.keys())?;
+        self.download_to(&snapshot, &mut out, path, progress).await?;
+        out.finish().map_err(Error::file(path))?;
         file.persist().map_err(Error::file(path))?;
         Ok(snapshot.segment)
     }
@@ -156,8 +160,10 @@ impl Archive {
             unreserved,
         };
 
-        restore.write(file.as_file(), path, new_revision)?;
-        append_sha256(file.as_file()).map_err(Error::file(path))?;
+        let out = SnapshotWriter::new(file.as_file(), self.keys())?;
+        let mut out = HashingWriter { out, hash: Context::new(&SHA256) };
+        restore.write(&mut out, path, new_revision)?;
+        out.finish().map_err(Error::file(path))?;
         file.persist().map_err(Error::file(path))?;
         Ok(report)
     }
@@ -193,7 +199,27 @@ impl Archive {
         chosen: Option<u64>,
     ) -> Result<(SnapshotManifest, Option<i64>), Error> {
         self.check_format().await?;
-        let mut snapshots = self.snapshots().await?.complete;
+        let snapshots = self.snapshots().await?;
+        if point == RestorePoint::Latest && chosen.is_none() {
+            snapshots.check_newest_key()?;
+        }
+
+        let planned = self.plan_with(snapshots.complete, point, chosen).await;
+        match (planned, snapshots.locked) {
+            (Err(Error::Rejected(why)), Some((_, locked))) => {
+                Err(Error::Key(format!("{locked}. Without that key, {why}")))
+            }
+            (planned, _) => planned,
+        }
+    }
+
+    /// Like [`Archive::plan`], with the readable snapshots.
+    async fn plan_with(
+        &self,
+        mut snapshots: Vec<SnapshotManifest>,
+        point: RestorePoint,
+        chosen: Option<u64>,
+    ) -> Result<(SnapshotManifest, Option<i64>), Error> {
         snapshots.retain(|snapshot| chosen.is_none_or(|number| snapshot.segment == number));
 
         let Some(first) = snapshots.first() else {
@@ -250,7 +276,7 @@ impl Archive {
     pub(crate) async fn download_to(
         &self,
         snapshot: &SnapshotManifest,
-        mut file: &File,
+        mut file: impl Write,
         path: &Path,
         progress: &mut dyn FnMut(f64),
     ) -> Result<(), Error> {
@@ -282,7 +308,12 @@ pub(crate) struct Restore<S: Write> {
 impl<S: Read + Write + Seek> Restore<S> {
     /// Writes the database without a SHA-256, and raises its revision to `revision`, which must not
     /// be lower than the replayed one.
-    pub(crate) fn write(self, file: &File, path: &Path, revision: i64) -> Result<(), Error> {
+    pub(crate) fn write(
+        self,
+        file: &mut dyn Write,
+        path: &Path,
+        revision: i64,
+    ) -> Result<(), Error> {
         let bump = revision.abs_diff(self.replay.revision().0);
         self.replay
             .write(&mut BufWriter::with_capacity(BUFFER_BYTES, file), bump)
@@ -414,14 +445,27 @@ pub(crate) fn replay_error(path: &Path) -> impl Fn(BackupError) -> Error {
     }
 }
 
-fn append_sha256(mut file: &File) -> io::Result<()> {
-    file.rewind()?;
-    let mut hash = Context::new(&SHA256);
-    let mut buffer = vec![0; BUFFER_BYTES];
-    loop {
-        match file.read(&mut buffer)? {
-            0 => return file.write_all(hash.finish().as_ref()),
-            bytes => hash.update(&buffer[..bytes]),
-        }
+/// Writes a database as a snapshot, which ends with the database's SHA-256.
+struct HashingWriter<'a> {
+    out: SnapshotWriter<&'a File>,
+    hash: Context,
+}
+
+impl HashingWriter<'_> {
+    fn finish(mut self) -> io::Result<()> {
+        self.out.write_all(self.hash.finish().as_ref())?;
+        self.out.finish()
+    }
+}
+
+impl Write for HashingWriter<'_> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let written = self.out.write(bytes)?;
+        self.hash.update(&bytes[..written]);
+        Ok(written)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.out.flush()
     }
 }

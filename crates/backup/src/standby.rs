@@ -514,7 +514,9 @@ async fn open_reader(
     revision: i64,
 ) -> Result<SegmentReader, Error> {
     archive.check_format().await?;
-    let snapshots = archive.snapshots().await?.complete;
+    let snapshots = archive.snapshots().await?;
+    snapshots.check_newest_key()?;
+    let snapshots = snapshots.complete;
 
     let Some(position) = state.position else {
         let why = "the standby was not restored from a snapshot of this archive, or that \

@@ -353,7 +353,8 @@ const PREFIXES: [&str; 2] = ["KVCTL_", "ETCDCTL_"];
 
 /// The environment variables that can be used in place of a command's arguments. The names are
 /// listed without `KVCTL_` or `ETCDCTL_`.
-const ARGUMENT_VARIABLES: [&str; 3] = ["WATCH_KEY", "WATCH_RANGE_END", "SCALE_FROM"];
+const ARGUMENT_VARIABLES: [&str; 4] =
+    ["WATCH_KEY", "WATCH_RANGE_END", "SCALE_FROM", "BACKUP_KEY_FILE"];
 
 /// The value of one of [`ARGUMENT_VARIABLES`]; `None` if it is absent or empty.
 pub(crate) fn argument_variable(name: &str) -> Option<OsString> {

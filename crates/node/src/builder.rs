@@ -22,6 +22,7 @@ use balsa_raft_runtime::{ConfigError, ReplacementOutcome, Settings, StartError};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{StateStore, StorageError};
 
+use crate::encryption::BackupKeys;
 use crate::etcd_files;
 use crate::node::Node;
 use crate::restore::{ClusterRole, InitialBackup};
@@ -51,6 +52,7 @@ pub struct NodeBuilder {
     pub(crate) in_memory: bool,
     store: Option<Arc<dyn StateStore>>,
     pub(crate) backup: Option<BackupSource>,
+    pub(crate) backup_keys: BackupKeys,
     pub(crate) names: &'static NodeSettingNames,
 }
 
@@ -238,6 +240,7 @@ impl Default for NodeBuilder {
             in_memory: false,
             store: None,
             backup: None,
+            backup_keys: BackupKeys::default(),
             names,
         }
     }
@@ -295,6 +298,17 @@ impl NodeBuilder {
     /// The file must be complete when it appears, so write it under another name and rename it.
     pub fn wait_for_backup(mut self, backup: impl Into<PathBuf>) -> NodeBuilder {
         self.backup = Some(BackupSource::File { path: backup.into(), is_awaited: true });
+        self
+    }
+
+    /// Sets the keys for encrypted backups: the file of [`NodeBuilder::restore`] or
+    /// [`NodeBuilder::restore_from`], or the archive of [`NodeBuilder::rebuild_from`].
+    ///
+    /// Plain backups are still accepted. A node needs the keys only while it restores, so with
+    /// [`KeyFile::lazy`](balsa_backup::KeyFile::lazy) it restarts even if the file is missing.
+    #[cfg(feature = "server")]
+    pub fn backup_keys(mut self, keys: Option<balsa_backup::KeyFile>) -> NodeBuilder {
+        self.backup_keys = BackupKeys(keys);
         self
     }
 
@@ -478,10 +492,15 @@ impl NodeBuilder {
             Some(BackupSource::File { path, is_awaited }) => {
                 let revision_bump = self.kv.revision_bump;
                 let importer = self.importer(ClusterRole::Primary { revision_bump })?;
-                let names = self.names;
-                let verified = Mutex::new(None);
-                let backup =
-                    InitialBackup { path, is_awaited, revision_bump, importer, names, verified };
+                let backup = InitialBackup {
+                    path,
+                    is_awaited,
+                    revision_bump,
+                    importer,
+                    keys: self.backup_keys.clone(),
+                    names: self.names,
+                    verified: Mutex::new(None),
+                };
                 self.settings.initial_state = Some(Arc::new(backup));
             }
             #[cfg(feature = "server")]

@@ -25,6 +25,7 @@ use balsa_raft_runtime::offline::{ReplayError, ReplaySource, Rescue, StoppedMemb
 use balsa_raft_storage::{DirectoryId, SnapshotSource, StorageError};
 
 use crate::builder::{APPLICATION, APPLICATION_WITHOUT_ROCKSDB, StorePurpose, open_store};
+use crate::encryption::BackupKeys;
 
 /// The temporary store sizes its cache and its buffers for at most this much memory.
 const MEMORY_BYTES: u64 = 512 * 1024 * 1024;
@@ -123,7 +124,7 @@ pub fn export(
     progress: &mut dyn FnMut(f64),
 ) -> Result<ExportReport, ExportError> {
     let is_store = check_application(member.data_dir(), member.cluster()?)?;
-    let output = Output::new(member.data_dir(), file, is_store)?;
+    let output = Output::new(member.data_dir(), file, BackupKeys::default(), is_store)?;
     let options = RescueOptions { last, skip_damaged: false };
     member.with_history(|history| output.write(history, options, progress))
 }
@@ -141,7 +142,32 @@ pub fn rescue(
     options: RescueOptions,
     progress: &mut dyn FnMut(f64),
 ) -> Result<ExportReport, ExportError> {
-    let data_dir = data_dir.into();
+    rescue_with(data_dir.into(), file, BackupKeys::default(), options, progress)
+}
+
+/// Like [`rescue`], but encrypts the file. The temporary copy of the state is not encrypted.
+///
+/// # Errors
+///
+/// The same as for [`rescue`]. [`ExportError::Output`] also stands for an unreadable key file.
+#[cfg(feature = "server")]
+pub fn rescue_encrypted(
+    data_dir: impl Into<DataDir>,
+    file: &Path,
+    keys: balsa_backup::KeyFile,
+    options: RescueOptions,
+    progress: &mut dyn FnMut(f64),
+) -> Result<ExportReport, ExportError> {
+    rescue_with(data_dir.into(), file, BackupKeys(Some(keys)), options, progress)
+}
+
+fn rescue_with(
+    data_dir: DataDir,
+    file: &Path,
+    keys: BackupKeys,
+    options: RescueOptions,
+    progress: &mut dyn FnMut(f64),
+) -> Result<ExportReport, ExportError> {
     let mut rescue = Rescue::open(&data_dir)?;
     // The cluster record is not needed to rebuild the data, so damage to it is only reported.
     let (record, record_damage) = match ClusterRecord::read(&data_dir) {
@@ -150,7 +176,7 @@ pub fn rescue(
         Err(error) => (None, Some(error.without_advice())),
     };
     let is_store = check_application(&data_dir, record)?;
-    let output = Output::new(&data_dir, file, is_store)?;
+    let output = Output::new(&data_dir, file, keys, is_store)?;
 
     let mut state_damage = None;
     match read_state(&data_dir, output.temporary.0.join("state")) {
@@ -195,6 +221,7 @@ pub fn rescue(
 /// Where a backup is written.
 struct Output<'a> {
     file: &'a Path,
+    keys: BackupKeys,
     parent: PathBuf,
     temporary: TemporaryDir,
     /// Whether the data directory is known to belong to a key-value store, and not to another
@@ -206,12 +233,13 @@ impl Output<'_> {
     fn new<'a>(
         data_dir: &DataDir,
         file: &'a Path,
+        keys: BackupKeys,
         is_store: bool,
     ) -> Result<Output<'a>, ExportError> {
         let unwritable = |error| ExportError::Output { path: file.to_owned(), error };
         let parent = output_dir(data_dir, file).map_err(unwritable)?;
         let temporary = TemporaryDir::next_to(file).map_err(unwritable)?;
-        Ok(Output { file, parent, temporary, is_store })
+        Ok(Output { file, keys, parent, temporary, is_store })
     }
 
     /// Rebuilds the state by replaying the log entries of `history` up to the entry `last`, and
@@ -252,8 +280,9 @@ impl Output<'_> {
         }
 
         let unfinished = attempt.0.join("backup");
-        let mut write =
-            |exporter| write_backup(&exporter, &unfinished, progress).map(|()| exporter);
+        let mut write = |exporter| {
+            write_backup(&exporter, &unfinished, &self.keys, progress).map(|()| exporter)
+        };
         let written = match Exporter::measure(view.clone()).and_then(&mut write) {
             Err(BackupError::Storage(error)) if skip_damaged && error.is_damage() => {
                 Exporter::salvage(view.clone()).and_then(write)
@@ -352,6 +381,7 @@ fn output_dir(data_dir: &DataDir, file: &Path) -> io::Result<PathBuf> {
 fn write_backup(
     exporter: &Exporter,
     path: &Path,
+    keys: &BackupKeys,
     progress: &mut dyn FnMut(f64),
 ) -> Result<(), BackupError> {
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
@@ -361,18 +391,20 @@ fn write_backup(
         progress(written_bytes as f64 / exporter.size_bytes() as f64);
     };
 
-    let mut out =
-        BufWriter::new(HashedFile { file, hash: digest::Context::new(&SHA256), on_write });
-    exporter.write(&mut out)?;
+    keys.write(&file, |file| {
+        let mut out =
+            BufWriter::new(HashedFile { file, hash: digest::Context::new(&SHA256), on_write });
+        exporter.write(&mut out)?;
 
-    let HashedFile { mut file, hash, .. } = out.into_inner().map_err(io::Error::from)?;
-    file.write_all(hash.finish().as_ref())?;
+        let HashedFile { file, hash, .. } = out.into_inner().map_err(io::Error::from)?;
+        Ok::<_, BackupError>(file.write_all(hash.finish().as_ref())?)
+    })?;
     Ok(file.sync_all()?)
 }
 
 /// A file, and the hash of what was written to it.
 struct HashedFile<'a> {
-    file: File,
+    file: &'a mut dyn Write,
     hash: digest::Context,
     /// Called with the length of each write.
     on_write: &'a mut dyn FnMut(usize),

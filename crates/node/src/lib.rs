@@ -60,6 +60,7 @@
 #[cfg(feature = "server")]
 mod adopt;
 mod builder;
+mod encryption;
 mod etcd_files;
 mod export;
 mod node;
@@ -91,11 +92,13 @@ pub mod auth {
 /// and [`backup::export`] from a stopped member. [`NodeBuilder::restore`] restores a backup.
 pub mod backup {
     #[cfg(feature = "server")]
-    pub use balsa_backup::{Archive, RebuildConfig};
+    pub use balsa_backup::{Archive, KeyFile, RebuildConfig};
     pub use balsa_kv_service::Backup;
     pub use balsa_kv_statemachine::backup::LostKeys;
     pub use balsa_raft_runtime::offline::StoppedMember;
 
+    #[cfg(feature = "server")]
+    pub use crate::export::rescue_encrypted;
     pub use crate::export::{ExportError, ExportReport, RescueOptions, export, rescue};
     pub use crate::restore::{RestoreError, RestoreReport, RestoreSource};
 }

@@ -42,7 +42,8 @@ impl NodeBuilder {
     ///
     /// The [bootstrap member](crate::config::ClusterConfig::bootstrap_member) logs the id to
     /// approve once all nodes listed in [`join`](crate::config::ClusterConfig::join) have reported
-    /// empty data directories. That member needs write access to the archive.
+    /// empty data directories. That member needs write access to the archive, and the
+    /// [keys](NodeBuilder::backup_keys) of an encrypted one.
     ///
     /// A member that starts with data uses the archive too. It checks that its cluster has not been
     /// replaced by a rebuild, and withdraws any unused approvals. If the archive is unreachable, the
@@ -57,6 +58,10 @@ impl NodeBuilder {
         archive: Archive,
         config: RebuildConfig,
     ) -> Result<Arc<dyn InitialState>, StartError> {
+        let archive = match self.backup_keys.0.clone() {
+            Some(keys) => archive.with_keys(Some(keys)),
+            None => archive,
+        };
         let data_dir = self.settings.data_dir.path();
         let state = InitialArchive {
             location: archive.location(),

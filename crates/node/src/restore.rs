@@ -12,7 +12,7 @@ use std::io::{self, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::os::unix::fs::FileExt as _;
 use std::panic::resume_unwind;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::thread;
 
 use aws_lc_rs::digest::{self, SHA256, SHA256_OUTPUT_LEN};
@@ -31,18 +31,19 @@ use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 use bytes::Bytes;
 
 use crate::builder::{NodeBuilder, NodeSettingNames, StorePurpose, open_store};
+use crate::encryption::{BackupKeys, BackupReader, EncryptedBackup, is_encrypted};
 use crate::etcd_files::{ETCD_DATABASE, ETCD_WAL, create_guard, wal_files};
 
 /// What to restore from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RestoreSource {
-    /// A Balsa backup or an etcd snapshot.
+    /// A Balsa backup or an etcd snapshot. An encrypted one needs `NodeBuilder::backup_keys`.
     File(PathBuf),
     /// A backup or snapshot whose SHA-256 may be wrong or missing, such as a copy of etcd's
     /// `member/snap/db`.
     UncheckedFile(PathBuf),
-    /// The contents of a backup or a snapshot, with its SHA-256.
+    /// The contents of a backup or a snapshot, with its SHA-256. They must not be encrypted.
     Bytes(Bytes),
     /// The data directory of a stopped etcd. It is not modified.
     EtcdDataDir {
@@ -132,7 +133,8 @@ impl NodeBuilder {
     ///
     /// # Errors
     ///
-    /// [`RestoreError::Source`] if the backup is missing, damaged or in use, or if the
+    /// [`RestoreError::Source`] if the backup is missing, damaged or in use, if its key is
+    /// missing, or if the
     /// [root password](NodeBuilder::root_password) cannot protect it. [`RestoreError::Node`]
     /// if a setting is invalid, or the data directory is not empty or cannot be written.
     pub fn restore(
@@ -141,7 +143,7 @@ impl NodeBuilder {
         revision_bump: u64,
         progress: &mut dyn FnMut(f64),
     ) -> Result<RestoreReport, RestoreError> {
-        let backup = source.open(self.names)?;
+        let backup = source.open(&self.backup_keys, self.names)?;
         self.restore_as(backup, ClusterRole::Primary { revision_bump }, progress)
     }
 
@@ -156,7 +158,7 @@ impl NodeBuilder {
         source: &RestoreSource,
         progress: &mut dyn FnMut(f64),
     ) -> Result<RestoreReport, RestoreError> {
-        let backup = source.open(self.names)?;
+        let backup = source.open(&self.backup_keys, self.names)?;
         let why = "a standby needs a snapshot with its SHA-256, from `kvctl backup download`";
         let checked = backup.checked.as_ref().ok_or_else(|| unusable(&backup.path, why))?;
         let (_, hash) = checked.trailer().map_err(|error| unusable(&backup.path, error))?;
@@ -345,10 +347,11 @@ pub(crate) struct InitialBackup {
     pub is_awaited: bool,
     pub revision_bump: u64,
     pub importer: Importer,
+    pub keys: BackupKeys,
     pub names: &'static NodeSettingNames,
     /// The file that was verified last. It is kept open, because a newer backup could be renamed to
     /// the same path between the verification and the import.
-    pub verified: Mutex<Option<File>>,
+    pub verified: Mutex<Option<HashedBytes>>,
 }
 
 impl InitialBackup {
@@ -357,17 +360,16 @@ impl InitialBackup {
     }
 
     /// Opens the file that is at the path now.
-    fn open(&self) -> Result<File, StartError> {
+    fn open(&self) -> Result<HashedBytes, StartError> {
         let file = open_unused(&self.path).map_err(|why| self.unusable(why))?;
-        check_length(&file, self.names).map_err(|error| self.unusable(error))?;
-        Ok(file)
+        HashedBytes::open(file, &self.keys, self.names).map_err(|error| self.unusable(error))
     }
 
-    /// Returns the file that was verified last, positioned at its start.
-    fn verified(&self) -> Result<File, StartError> {
-        let file = lock(&self.verified).as_ref().map(File::try_clone);
-        let file = file.ok_or_else(|| self.unusable("it was deleted during the restore"))?;
-        file.and_then(|mut file| file.rewind().map(|()| file)).map_err(|error| self.unusable(error))
+    /// Returns a reader of the file that was verified last.
+    fn verified(&self) -> Result<Box<dyn BackupReader>, StartError> {
+        let reader = lock(&self.verified).as_ref().map(HashedBytes::reader);
+        let reader = reader.ok_or_else(|| self.unusable("it was deleted during the restore"))?;
+        reader.map_err(|error| self.unusable(error))
     }
 
     fn unusable(&self, why: impl ToString) -> StartError {
@@ -401,9 +403,9 @@ impl InitialState for InitialBackup {
             return Ok(());
         }
         let file = self.open()?;
-        let checked = file.try_clone().and_then(|file| HashedBytes::File(file).check());
-        checked.map_err(|error| self.unusable(error))?;
-        self.importer.check_root(&file).map_err(|why| self.unusable(why))?;
+        let checked = file.check().and_then(|()| file.reader());
+        let database = checked.map_err(|error| self.unusable(error))?;
+        self.importer.check_root(database).map_err(|why| self.unusable(why))?;
         *lock(&self.verified) = Some(file);
         Ok(())
     }
@@ -437,10 +439,6 @@ impl InitialState for InitialBackup {
 fn is_missing(path: &Path) -> bool {
     fs::symlink_metadata(path).is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
 }
-
-trait BackupReader: Read + Seek {}
-
-impl<T: Read + Seek> BackupReader for T {}
 
 /// Reports progress by counting the bytes that are read from a database. The file position would be
 /// misleading, since the pages are read in any order.
@@ -483,17 +481,46 @@ struct OpenBackup {
 }
 
 /// A database that is followed by its SHA-256.
-enum HashedBytes {
+pub(crate) enum HashedBytes {
     File(File),
     Memory(Bytes),
+    Encrypted(Arc<dyn EncryptedBackup>),
 }
 
 impl HashedBytes {
+    /// Checks that the file's key is at hand, if it needs one, and that the file is complete.
+    fn open(file: File, keys: &BackupKeys, names: &NodeSettingNames) -> io::Result<HashedBytes> {
+        let Some(encrypted) = keys.decrypt(&file)? else {
+            check_length(&file, names)?;
+            return Ok(HashedBytes::File(file));
+        };
+        if let Err(error) = check_length(encrypted.reader(), names) {
+            // If the encrypted file is truncated, no setting helps.
+            encrypted.authenticate()?;
+            return Err(error);
+        }
+        Ok(HashedBytes::Encrypted(encrypted))
+    }
+
+    /// A reader at the start of the database. The readers of a plain file share their position.
+    fn reader(&self) -> io::Result<Box<dyn BackupReader>> {
+        Ok(match self {
+            HashedBytes::File(file) => {
+                let mut file = file.try_clone()?;
+                file.rewind()?;
+                Box::new(file)
+            }
+            HashedBytes::Memory(bytes) => Box::new(Cursor::new(bytes.clone())),
+            HashedBytes::Encrypted(encrypted) => encrypted.reader(),
+        })
+    }
+
     /// Returns the length of the database, and the SHA-256 that is stored after the database.
     fn trailer(&self) -> io::Result<(u64, [u8; SHA256_OUTPUT_LEN])> {
         let length = match self {
             HashedBytes::File(file) => file.metadata()?.len(),
             HashedBytes::Memory(bytes) => bytes.len() as u64,
+            HashedBytes::Encrypted(encrypted) => encrypted.reader().seek(SeekFrom::End(0))?,
         };
         let end =
             length.checked_sub(SHA256_OUTPUT_LEN as u64).ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -506,6 +533,9 @@ impl HashedBytes {
     /// Checks the database against its stored SHA-256. The file position is left unchanged, because
     /// the import reads from the same file.
     fn check(&self) -> io::Result<()> {
+        if let HashedBytes::Encrypted(encrypted) = self {
+            return encrypted.verify();
+        }
         let (end, expected) = self.trailer()?;
 
         let mut hash = digest::Context::new(&SHA256);
@@ -527,16 +557,28 @@ impl HashedBytes {
         match self {
             HashedBytes::File(file) => file.read_exact_at(into, offset),
             HashedBytes::Memory(bytes) => (&bytes[offset as usize..]).read_exact(into),
+            HashedBytes::Encrypted(encrypted) => {
+                let mut reader = encrypted.reader();
+                reader.seek(SeekFrom::Start(offset))?;
+                reader.read_exact(into)
+            }
         }
     }
 }
 
 impl RestoreSource {
     /// Opens the database, and checks that it is complete. Its SHA-256 is not compared yet.
-    fn open(&self, names: &NodeSettingNames) -> Result<OpenBackup, RestoreError> {
+    fn open(
+        &self,
+        keys: &BackupKeys,
+        names: &NodeSettingNames,
+    ) -> Result<OpenBackup, RestoreError> {
         let path = match self {
             RestoreSource::Bytes(bytes) => {
                 let path = PathBuf::from("the backup");
+                if is_encrypted(bytes) {
+                    return Err(unusable(&path, "it is encrypted: restore it from a file"));
+                }
                 let mut database = Cursor::new(bytes.clone());
                 check_length(&mut database, names).map_err(|error| unusable(&path, error))?;
                 let checked = Some(HashedBytes::Memory(bytes.clone()));
@@ -556,33 +598,33 @@ impl RestoreSource {
         }
 
         let file = open_unused(&path).map_err(|why| unusable(&path, why))?;
-        let problem = match self {
+        let unreadable = |error: io::Error| unusable(&path, error);
+        let (file, checked): (Box<dyn BackupReader>, _) = match self {
             RestoreSource::File(_) | RestoreSource::Bytes(_) => {
-                check_length(&file, names).err().map(|error| error.to_string())
+                let checked = HashedBytes::open(file, keys, names).map_err(unreadable)?;
+                (checked.reader().map_err(unreadable)?, Some(checked))
             }
-            RestoreSource::UncheckedFile(_) => None,
+            RestoreSource::UncheckedFile(_) => match keys.decrypt(&file).map_err(unreadable)? {
+                Some(encrypted) => {
+                    encrypted.authenticate().map_err(unreadable)?;
+                    (encrypted.reader(), None)
+                }
+                None => (Box::new(file), None),
+            },
             RestoreSource::EtcdDataDir { data_dir, wal_dir } => {
                 let wal_dir = wal_dir.clone().unwrap_or_else(|| data_dir.join(ETCD_WAL));
-                read_complete_member(&file, &wal_dir, names).err().map(|why| {
+                if let Err(why) = read_complete_member(&file, &wal_dir, names) {
                     let setting = names.unchecked_file;
-                    format!(
+                    let why = format!(
                         "{why}. To continue and lose any writes that are only in etcd's log, \
                          restore this file with {setting}"
-                    )
-                })
+                    );
+                    return Err(unusable(&path, why));
+                }
+                (Box::new(file), None)
             }
         };
-
-        if let Some(problem) = problem {
-            return Err(unusable(&path, problem));
-        }
-
-        let mut checked = None;
-        if matches!(self, RestoreSource::File(_)) {
-            let file = file.try_clone().map_err(|error| unusable(&path, error))?;
-            checked = Some(HashedBytes::File(file));
-        }
-        Ok(OpenBackup { path, file: Box::new(file), checked })
+        Ok(OpenBackup { path, file, checked })
     }
 }
 

@@ -46,6 +46,8 @@ the chart's service account, and without the Secrets and the priority class that
 {{- $isHook := eq .component "scale-down" }}
 {{- $isServer := has .component (list "member" "read-replica") }}
 {{- $tlsSecret := $isServer | ternary "" $values.backup.secret | default $values.tls.secret }}
+{{- $encryption := $values.backup.encryption | default dict }}
+{{- $hasBackupKey := and $encryption.secret (has .component (list "member" "backup" "recorder")) }}
 {{- $registry := $values.global.imageRegistry | default $values.image.registry }}
 {{- if and (regexMatch "^[^/]*[.:][^/]*/" $values.image.repository) (eq $registry "ghcr.io") }}
 {{- fail "image.repository begins with a host: put that in image.registry" }}
@@ -97,6 +99,15 @@ pod:
         optional: {{ $isHook }}
         items: [{key: {{ quote $values.rootPassword.key }}, path: password}]
     {{- end }}
+    {{- if $hasBackupKey }}
+    # A member needs the key only for a restore, so it starts even if the Secret is missing.
+    - name: backup-key
+      secret:
+        secretName: {{ tpl $encryption.secret .root | quote }}
+        defaultMode: 0440
+        optional: {{ $isServer }}
+        items: [{key: {{ $encryption.key | default "backup.key" | quote }}, path: key}]
+    {{- end }}
 container:
   image: {{ list $registry $values.image.repository | compact | join "/" }}:{{ $values.image.tag | default .root.Chart.AppVersion }}
   imagePullPolicy: {{ $values.image.pullPolicy }}
@@ -114,12 +125,21 @@ container:
     - {name: KVCTL_USER, value: root}
     - {name: KVCTL_PASSWORD_FILE, value: /root-password/password}
     {{- end }}
+    {{- if $hasBackupKey }}
+    - {name: KVCTL_BACKUP_KEY_FILE, value: /backup-key/key}
+    {{- if $isServer }}
+    - {name: ETCD_BACKUP_KEY_FILE, value: /backup-key/key}
+    {{- end }}
+    {{- end }}
   volumeMounts:
     {{- if $values.tls.secret }}
     - {name: tls, mountPath: /tls, readOnly: true}
     {{- end }}
     {{- if $values.rootPassword.secret }}
     - {name: root-password, mountPath: /root-password, readOnly: true}
+    {{- end }}
+    {{- if $hasBackupKey }}
+    - {name: backup-key, mountPath: /backup-key, readOnly: true}
     {{- end }}
 {{- end }}
 

@@ -11,7 +11,8 @@ use balsa_proto::balsa::standby::v1::{
 };
 use tokio::time::{Instant, sleep};
 
-use super::{Archive, seal};
+use super::{Archive, Format, SEGMENTS, numbered, unencrypted};
+use crate::encryption::KeyId;
 use crate::error::{Error, RETRY_BACKOFF};
 use crate::record::SEGMENT_INTERVAL;
 use crate::time::Timestamp;
@@ -48,6 +49,8 @@ pub(crate) struct Head {
     pub earlier_highest: i64,
     /// A random id of the recorder's current connection to its source. It is not stored.
     pub session: u64,
+    /// The key of the segment that this head was read from, if that segment is encrypted.
+    pub key: Option<KeyId>,
 }
 
 impl Head {
@@ -154,6 +157,7 @@ impl From<Segment> for Head {
             poll_interval: Duration::from_millis(segment.poll_interval_ms),
             earlier_highest: segment.highest_revision,
             session: 0,
+            key: None,
         }
     }
 }
@@ -249,11 +253,32 @@ impl Archive {
     /// appended after the head was read.
     pub(crate) async fn append(&self, changed: Head) -> Result<(), Error> {
         let next = Head { number: changed.number + 1, recorder: NO_RECORDER, ..changed };
-        self.write_segment(next.number, seal(&next.to_segment())).await
+        let name = numbered(SEGMENTS, next.number);
+
+        // Only a recorder begins to encrypt or changes the key. Otherwise a command with other keys
+        // than the recorder's could lock the recorder out.
+        let key = match &next.key {
+            Some(id) => Some(self.envelopes.key(id, &name)?),
+            None if self.format().await? == Some(Format::Encrypted) => {
+                self.check_keys(Format::Encrypted)?;
+                self.current_key()?
+            }
+            None => None,
+        };
+        self.write(&name, &next.to_segment(), key.as_deref()).await
+    }
+
+    /// The head of the last readable segment. If its key is missing, it has only the public fields.
+    pub(super) async fn head_or_label(&self) -> Result<Option<Head>, Error> {
+        match self.end().await {
+            Err(Error::Key(_)) => Ok(self.labels().end().await?.head),
+            end => Ok(end?.head),
+        }
     }
 
     pub(crate) async fn end(&self) -> Result<End, Error> {
-        let newest = self.snapshots().await?.complete.pop().unwrap_or_default();
+        let mut snapshots = self.snapshots().await?;
+        let newest = snapshots.complete.pop().unwrap_or_default();
         let numbers = self.segment_numbers(newest.segment).await?;
         let number = numbers.last().copied().unwrap_or(newest.segment);
         if number == 0 {
@@ -262,9 +287,12 @@ impl Archive {
 
         let mut damage = None;
         for found in numbers.into_iter().rev() {
-            match self.read_segment(found).await {
-                Ok(Some(segment)) => {
-                    return Ok(End { head: Some(Head { number, ..segment.into() }), damage });
+            match self.read_segment_and_key(found).await {
+                Ok(Some((_, None))) if !snapshots.keys.is_empty() => {
+                    damage = Some(unencrypted(&numbered(SEGMENTS, found)));
+                }
+                Ok(Some((segment, key))) => {
+                    return Ok(End { head: Some(Head { number, key, ..segment.into() }), damage });
                 }
                 Ok(None) => damage = Some(format!("segment {found} is missing")),
                 Err(Error::Broken { problem, .. }) => damage = Some(problem),

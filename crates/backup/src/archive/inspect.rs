@@ -5,7 +5,7 @@ use std::{env, io};
 
 use balsa_proto::balsa::standby::v1::{Segment, SnapshotManifest};
 
-use super::{Archive, Next, SegmentReader, has_auth};
+use super::{Archive, Next, SegmentReader, Snapshots, has_auth};
 use crate::error::Error;
 use crate::time::Timestamp;
 
@@ -33,6 +33,8 @@ pub struct RestorableRange {
     pub from_time: Timestamp,
     /// The last time that can be restored.
     pub to_time: Timestamp,
+    /// The first characters of the public key for which the snapshot is encrypted, if it is.
+    pub key: Option<String>,
 }
 
 /// The result of [`Archive::verify`].
@@ -61,12 +63,14 @@ impl Archive {
     /// Lists the snapshots, oldest first, with the revisions that can be restored from each. Only a
     /// few segments are read, so a missing segment is noticed but a damaged one may not be.
     ///
+    /// What needs a missing key is left out. [`Archive::check_all_keys`] tells whether that happens.
+    ///
     /// # Errors
     ///
     /// [`Error::Storage`], or [`Error::Rejected`] if there is no archive.
     pub async fn list(&self) -> Result<Vec<RestorableRange>, Error> {
         self.check_format().await?;
-        let snapshots = self.snapshots().await?.complete;
+        let Snapshots { complete: snapshots, keys, .. } = self.snapshots().await?;
         let numbers = self.segment_numbers(0).await?;
 
         let mut ranges = Vec::new();
@@ -83,9 +87,20 @@ impl Archive {
                 to_revision: last.last_revision.max(snapshot.revision),
                 from_time: Timestamp(snapshot.time_ms),
                 to_time: Timestamp(last.time_ms.max(snapshot.time_ms)),
+                key: keys.get(&snapshot.segment).map(ToString::to_string),
             });
         }
         Ok(ranges)
+    }
+
+    /// Checks that the keys of all snapshots and of the last segment are at hand.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Key`] if one is missing, or [`Error::Storage`].
+    pub async fn check_all_keys(&self) -> Result<(), Error> {
+        self.end().await?;
+        self.snapshots().await?.locked.map_or(Ok(()), |(_, why)| Err(Error::Key(why)))
     }
 
     /// Checks that the archive can be restored.
@@ -271,7 +286,7 @@ impl Archive {
                     last = Some(segment);
                     low = middle + 1;
                 }
-                Ok(_) | Err(Error::Broken { .. }) => end = middle,
+                Ok(_) | Err(Error::Broken { .. } | Error::Key(_)) => end = middle,
                 Err(error) => return Err(error),
             }
         }

@@ -10,9 +10,13 @@
 //!   rebuilds/superseded-CLUSTER      another cluster has taken this one's place, at least for a time
 //! ```
 //!
-//! `proto/balsa/standby/v1/archive.proto` defines the contents of the objects. Segments have
-//! consecutive numbers throughout the archive. An object is written only if its name is unused, so
-//! two recorders cannot both append the next segment.
+//! `proto/balsa/standby/v1/archive.proto` defines the contents of the objects, and [`envelope`]
+//! their encoding. Segments have consecutive numbers throughout the archive. An object is written
+//! only if its name is unused, so two recorders cannot both append the next segment.
+//!
+//! An archive becomes *encrypted* when a recorder with a key starts on it. Its format is then 2,
+//! which keeps out every writer without a key. Older objects stay as they are until they expire, so
+//! an archive may begin with plain objects, and may have objects for several keys.
 //!
 //! A *generation* is a run of segments in which no revision is missing. A revision can be restored
 //! if its generation has a snapshot at or before that revision.
@@ -23,6 +27,7 @@
 //! only after the operator has accepted it.
 
 mod directory;
+mod envelope;
 mod head;
 mod inspect;
 mod reader;
@@ -32,19 +37,22 @@ mod retention;
 mod s3;
 mod times;
 
+use std::collections::BTreeMap;
 use std::path::{self, PathBuf};
 use std::sync::Arc;
 use std::{fmt, io};
 
 use async_trait::async_trait;
-use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN, digest};
+use aws_lc_rs::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use balsa_proto::balsa::standby::v1::{Segment, SnapshotManifest};
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
-use prost::Message;
 
+use crate::encryption::{Key, KeyFile, KeyId, missing_key};
 use crate::error::Error;
 
+pub(crate) use envelope::MAX_OBJECT_BYTES;
+use envelope::{Envelopes, Stored, has_label};
 pub(crate) use head::{End, Head, MISSED_POLLS, NO_RECORDER, has_auth};
 pub use inspect::{RestorableRange, VerifyReport};
 pub(crate) use reader::{Next, SegmentReader};
@@ -53,21 +61,15 @@ pub(crate) use times::{history_ends, too_early};
 
 const MARKER: &str = "balsa-archive";
 const MARKER_PREFIX: &[u8] = b"A continuous backup, format ";
-const MARKER_TEXT: &[u8] = b"A continuous backup, format 1. `kvctl backup list` describes it.\n";
+const PLAIN_MARKER: &[u8] = b"A continuous backup, format 1. `kvctl backup list` describes it.\n";
+const ENCRYPTED_MARKER: &[u8] =
+    b"A continuous backup, format 2. It is encrypted. `kvctl backup list` describes it.\n";
 
 const SEGMENTS: &str = "segments";
 const SNAPSHOTS: &str = "snapshots";
 const PARTS: &str = "parts";
 const RESERVATIONS: &str = "reservations";
 const REBUILDS: &str = "rebuilds";
-
-/// The Zstandard compression level. It is the fastest of the regular levels, so that compressing a
-/// snapshot does not delay the recording of segments.
-const COMPRESSION_LEVEL: i32 = 1;
-
-/// The maximum decompressed size of an object. A recorder never writes a larger object, so a larger
-/// one is treated as damaged.
-pub(crate) const MAX_OBJECT_BYTES: usize = 1 << 30;
 
 /// How many objects are deleted at a time.
 const CONCURRENT_DELETES: usize = 16;
@@ -101,6 +103,26 @@ pub trait Storage: fmt::Debug + fmt::Display + Send + Sync {
 #[derive(Clone, Debug)]
 pub struct Archive {
     storage: Arc<dyn Storage>,
+    envelopes: Arc<Envelopes>,
+}
+
+/// A segment or a manifest, and the id of its key if it is encrypted.
+type Keyed<M> = (M, Option<KeyId>);
+
+/// What the marker says about an archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Format {
+    Plain,
+    Encrypted,
+}
+
+impl Format {
+    fn marker(self) -> Bytes {
+        match self {
+            Format::Plain => PLAIN_MARKER.into(),
+            Format::Encrypted => ENCRYPTED_MARKER.into(),
+        }
+    }
 }
 
 /// An object whose existence records a fact about a rebuild. Its contents do not matter.
@@ -122,11 +144,27 @@ impl RebuildMarker {
 }
 
 /// The manifests of an archive.
+#[derive(Default)]
 pub(crate) struct Snapshots {
     /// The readable manifests, oldest first.
     pub complete: Vec<SnapshotManifest>,
     /// The numbers of the manifests that cannot be read, each with a description.
     pub damaged: Vec<(u64, String)>,
+    /// The last of the `damaged` manifests that is unreadable only for the lack of its key.
+    pub locked: Option<(u64, String)>,
+    /// The key of each readable manifest that is encrypted, by the manifest's number.
+    pub keys: BTreeMap<u64, KeyId>,
+}
+
+impl Snapshots {
+    /// Fails if the key of the newest snapshot is missing.
+    pub(crate) fn check_newest_key(&self) -> Result<(), Error> {
+        let newest = self.complete.last().map(|newest| newest.segment);
+        match &self.locked {
+            Some((number, why)) if Some(*number) > newest => Err(Error::Key(why.clone())),
+            _ => Ok(()),
+        }
+    }
 }
 
 impl Archive {
@@ -163,7 +201,32 @@ impl Archive {
 
     /// Returns the archive in a custom storage.
     pub fn new(storage: Arc<dyn Storage>) -> Archive {
-        Archive { storage }
+        Archive { storage, envelopes: Arc::default() }
+    }
+
+    /// Sets the keys that decrypt the archive. Its plain objects stay readable.
+    ///
+    /// With keys, a [`Recorder`](crate::Recorder) encrypts the archive from then on, and
+    /// [`Archive::restore`] and [`Archive::download`] write encrypted files. Every method fails with
+    /// [`Error::Key`] if it needs a key that is missing.
+    #[must_use]
+    pub fn with_keys(self, keys: Option<KeyFile>) -> Archive {
+        Archive { envelopes: Arc::new(Envelopes::with_keys(keys)), ..self }
+    }
+
+    pub(crate) fn keys(&self) -> Option<&KeyFile> {
+        self.envelopes.keys.as_ref()
+    }
+
+    /// The key with which a recorder encrypts, if there are keys.
+    pub(crate) fn current_key(&self) -> Result<Option<Arc<Key>>, Error> {
+        self.envelopes.current_key()
+    }
+
+    /// A view of the archive that needs no key. Its encrypted segments and manifests have only their
+    /// public fields, so it must not be used for writing.
+    pub(crate) fn labels(&self) -> Archive {
+        Archive { storage: Arc::clone(&self.storage), envelopes: Arc::new(Envelopes::for_labels()) }
     }
 
     /// The archive's location, in the form that [`Archive::at`] accepts.
@@ -180,7 +243,8 @@ impl Archive {
     ///
     /// # Errors
     ///
-    /// [`Error::Storage`], or [`Error::Rejected`] if the storage or the format is not supported.
+    /// [`Error::Storage`], [`Error::Rejected`] if the storage or the format is not supported, or
+    /// [`Error::Key`] if the archive's last segment needs a key that is missing.
     pub async fn initialize(&self) -> Result<(), Error> {
         let directories = self
             .storage
@@ -188,7 +252,18 @@ impl Archive {
             .await;
         directories.map_err(failed("create", &format!("the directories of {}", self.storage)))?;
 
-        let create = || self.storage.create(MARKER, Bytes::from_static(MARKER_TEXT));
+        let format = match self.format().await? {
+            Some(format) => format,
+            None if self.keys().is_some() => Format::Encrypted,
+            None => Format::Plain,
+        };
+        self.check_keys(format)?;
+        if format == Format::Encrypted {
+            // This fails with a wrong key.
+            self.end().await?;
+        }
+
+        let create = || self.storage.create(MARKER, format.marker());
         if self.get(MARKER).await?.is_none() {
             create().await.map_err(failed("write", MARKER))?;
         }
@@ -206,36 +281,74 @@ impl Archive {
         Err(Error::Rejected(why.to_owned()))
     }
 
-    /// Fails unless there is an archive that this version reads.
-    pub(crate) async fn check_format(&self) -> Result<(), Error> {
-        if self.exists().await? {
-            return Ok(());
+    /// Raises the format of a plain archive, after which no writer adds plain data. Returns whether
+    /// the archive was plain.
+    pub(crate) async fn require_encryption(&self) -> Result<bool, Error> {
+        if self.get(MARKER).await?.is_some_and(|text| text == ENCRYPTED_MARKER) {
+            return Ok(false);
         }
+        // A storage cannot overwrite. A crash between these two steps leaves a plain archive
+        // without a marker, which is still recognized.
+        self.storage.delete(MARKER).await.map_err(failed("delete", MARKER))?;
+        self.create(MARKER, Format::Encrypted.marker()).await.map(|()| true)
+    }
+
+    /// Fails unless there is an archive that this version reads. An encrypted archive needs keys.
+    pub(crate) async fn check_format(&self) -> Result<(), Error> {
         let why = "is not an archive: check the location, or start `kvctl backup record`";
-        Err(Error::Rejected(format!("{} {why}", self.storage)))
+        let missing = || Error::Rejected(format!("{} {why}", self.storage));
+        self.check_keys(self.format().await?.ok_or_else(missing)?)
     }
 
     /// Whether an archive exists at this location.
-    ///
-    /// If the marker file is missing, this also looks for snapshots and segments. The marker is the
-    /// oldest object, so a bucket's lifecycle rule may have deleted it while the rest remains.
     pub(crate) async fn exists(&self) -> Result<bool, Error> {
+        Ok(self.format().await?.is_some())
+    }
+
+    /// The format of the archive at this location, or `None` if there is no archive.
+    ///
+    /// If the marker file is missing, this looks at the last snapshot and segment. The marker is the
+    /// oldest object, so a bucket's lifecycle rule may have deleted it while the rest remains.
+    async fn format(&self) -> Result<Option<Format>, Error> {
         match self.get(MARKER).await? {
-            Some(text) if text == MARKER_TEXT => Ok(true),
+            Some(text) if text == PLAIN_MARKER => Ok(Some(Format::Plain)),
+            Some(text) if text == ENCRYPTED_MARKER => Ok(Some(Format::Encrypted)),
             Some(text) if text.starts_with(MARKER_PREFIX) => Err(Error::Rejected(format!(
                 "{} is an archive in another format: use the version of kvctl that wrote it",
                 self.storage
             ))),
             Some(_) | None => {
+                let mut format = None;
                 for directory in [SNAPSHOTS, SEGMENTS] {
                     let files = self.files_if_present(directory).await?;
-                    if files.iter().any(|file| unpadded(file).is_some()) {
-                        return Ok(true);
+                    if let Some(last) = files.iter().filter_map(|file| unpadded(file)).max() {
+                        if self.is_encrypted(directory, last).await? {
+                            return Ok(Some(Format::Encrypted));
+                        }
+                        format = Some(Format::Plain);
                     }
                 }
-                Ok(false)
+                Ok(format)
             }
         }
+    }
+
+    fn check_keys(&self, format: Format) -> Result<(), Error> {
+        if format == Format::Plain || self.keys().is_some() || self.envelopes.reads_labels {
+            return Ok(());
+        }
+        Err(missing_key(&format!("the archive {}", self.storage), None, None))
+    }
+
+    /// Whether the segment before the snapshot `number` is encrypted. Without keys this is not
+    /// checked, so that a plain archive needs no further requests.
+    async fn follows_encrypted(&self, number: u64) -> Result<bool, Error> {
+        Ok(self.keys().is_some() && self.is_encrypted(SEGMENTS, number).await?)
+    }
+
+    /// Whether this segment or manifest exists, and is encrypted.
+    async fn is_encrypted(&self, directory: &str, number: u64) -> Result<bool, Error> {
+        Ok(self.get(&numbered(directory, number)).await?.is_some_and(|object| has_label(&object)))
     }
 
     /// Whether the archive has any snapshots, snapshot parts or reserved revisions. If so, it has
@@ -249,8 +362,13 @@ impl Archive {
         Ok(false)
     }
 
-    /// Writes a segment that [`seal`] has encoded. Like all writes to the archive, this is safe to
-    /// repeat.
+    /// Encodes a recorder's segment.
+    pub(crate) fn seal_segment(&self, segment: &Segment) -> Result<Bytes, Error> {
+        let name = numbered(SEGMENTS, segment.number);
+        Ok(self.envelopes.seal(&name, segment, self.current_key()?.as_deref()))
+    }
+
+    /// Writes a segment that [`Archive::seal_segment`] has encoded. This is safe to repeat.
     pub(crate) async fn write_segment(&self, number: u64, sealed: Bytes) -> Result<(), Error> {
         self.create(&numbered(SEGMENTS, number), sealed).await
     }
@@ -279,12 +397,17 @@ impl Archive {
 
     /// Reads a segment. Returns `None` if it does not exist.
     pub(crate) async fn read_segment(&self, number: u64) -> Result<Option<Segment>, Error> {
+        Ok(self.read_segment_and_key(number).await?.map(|(segment, _)| segment))
+    }
+
+    /// Like [`Archive::read_segment`], but also returns the key of an encrypted segment.
+    async fn read_segment_and_key(&self, number: u64) -> Result<Option<Keyed<Segment>>, Error> {
         let name = numbered(SEGMENTS, number);
-        let Some(segment) = self.read::<Segment>(&name).await? else { return Ok(None) };
+        let Some((segment, key)) = self.read::<Segment>(&name).await? else { return Ok(None) };
         if segment.number != number || segment.generation.is_none() {
             return Err(Error::broken(format!("{name} is a copy of segment {}", segment.number)));
         }
-        Ok(Some(segment))
+        Ok(Some((segment, key)))
     }
 
     /// The numbers of the segments from `first` on, in order.
@@ -292,38 +415,54 @@ impl Archive {
         self.numbers(SEGMENTS, first).await
     }
 
-    /// Compresses and writes one part of a snapshot. Returns its compressed size.
+    /// Encodes and writes one part of a snapshot. Returns its stored size.
     pub(crate) async fn write_part(
         &self,
         snapshot: &SnapshotManifest,
         number: u64,
         contents: &[u8],
     ) -> Result<u64, Error> {
-        let part = Bytes::from(compress(contents));
+        let part = Envelopes::seal_part(contents, self.current_key()?.as_deref());
         self.create(&part_name(snapshot, number), part.clone()).await?;
         Ok(part.len() as u64)
     }
 
     pub(crate) async fn write_manifest(&self, snapshot: &SnapshotManifest) -> Result<(), Error> {
-        self.create(&numbered(SNAPSHOTS, snapshot.segment), seal(snapshot)).await
+        let name = numbered(SNAPSHOTS, snapshot.segment);
+        self.write(&name, snapshot, self.current_key()?.as_deref()).await
     }
 
-    /// Reads all manifests.
+    /// Reads all manifests. Those whose key is missing count as damaged, so that a lost key costs
+    /// only its own snapshots. If that leaves none, the call fails with [`Error::Key`].
     pub(crate) async fn snapshots(&self) -> Result<Snapshots, Error> {
-        let mut snapshots = Snapshots { complete: Vec::new(), damaged: Vec::new() };
+        let mut snapshots = Snapshots::default();
         for number in self.numbers(SNAPSHOTS, 0).await? {
-            // A manifest that was pruned after the listing is skipped.
             let name = numbered(SNAPSHOTS, number);
-            match self.read::<SnapshotManifest>(&name).await {
-                Ok(Some(SnapshotManifest { segment, .. })) if segment != number => {
-                    snapshots
-                        .damaged
-                        .push((number, format!("{name} is a copy of snapshot {segment}")));
+            let problem = match self.read::<SnapshotManifest>(&name).await {
+                // The manifest was pruned after the listing.
+                Ok(None) => continue,
+                Ok(Some((SnapshotManifest { segment, .. }, _))) if segment != number => {
+                    format!("{name} is a copy of snapshot {segment}")
                 }
-                Ok(manifest) => snapshots.complete.extend(manifest),
-                Err(Error::Broken { problem, .. }) => snapshots.damaged.push((number, problem)),
+                Ok(Some((_, None))) if !snapshots.keys.is_empty() => unencrypted(&name),
+                Ok(Some((_, None))) if self.follows_encrypted(number).await? => unencrypted(&name),
+                Ok(Some((manifest, key))) => {
+                    snapshots.complete.push(manifest);
+                    snapshots.keys.extend(key.map(|key| (number, key)));
+                    continue;
+                }
+                Err(Error::Broken { problem, .. }) => problem,
+                Err(Error::Key(why)) => {
+                    snapshots.locked = Some((number, why.clone()));
+                    why
+                }
                 Err(error) => return Err(error),
-            }
+            };
+            snapshots.damaged.push((number, problem));
+        }
+
+        if snapshots.complete.is_empty() {
+            snapshots.check_newest_key()?;
         }
         Ok(snapshots)
     }
@@ -340,8 +479,8 @@ impl Archive {
             let name = part_name(snapshot, number);
             let part = self.get(&name).await?;
             let part = part.ok_or_else(|| Error::broken(format!("{name} is missing")))?;
-            let part =
-                decompress(&part).ok_or_else(|| Error::broken(format!("{name} is damaged")))?;
+            let part = self.envelopes.open_part(part)?;
+            let part = part.ok_or_else(|| Error::broken(format!("{name} is damaged")))?;
             hash.update(&part);
             receive(&part)?;
         }
@@ -359,7 +498,7 @@ impl Archive {
     /// Deletes the parts of expired and interrupted snapshots. Parts that are newer than the newest
     /// complete snapshot are kept, because their upload may still be in progress.
     async fn delete_unused_parts(&self) -> Result<(), Error> {
-        let Snapshots { complete, damaged } = self.snapshots().await?;
+        let Snapshots { complete, damaged, .. } = self.snapshots().await?;
         let Some(newest) = complete.last() else { return Ok(()) };
 
         let mut used: Vec<String> = complete.iter().map(part_prefix).collect();
@@ -393,16 +532,29 @@ impl Archive {
         self.storage.get(name).await.map_err(failed("read", name))
     }
 
-    /// Reads an object, and decodes it as a message that [`seal`] has encoded.
-    async fn read<M: Message + Default>(&self, name: &str) -> Result<Option<M>, Error> {
-        let Some(mut contents) = self.get(name).await? else { return Ok(None) };
-        let hash = contents.split_off(contents.len().saturating_sub(SHA256_OUTPUT_LEN));
+    /// Writes a segment or a manifest. This is safe to repeat.
+    async fn write<M: Stored>(
+        &self,
+        name: &str,
+        message: &M,
+        key: Option<&Key>,
+    ) -> Result<(), Error> {
+        let outcome = self.create(name, self.envelopes.seal(name, message, key)).await;
+        if key.is_none() || !matches!(outcome, Err(Error::SecondRecorder(_))) {
+            return outcome;
+        }
 
-        let is_intact = digest(&SHA256, &contents).as_ref() == hash;
-        let encoded = is_intact.then(|| decompress(&contents)).flatten();
-        let message = encoded.and_then(|encoded| M::decode(encoded).ok());
-        let damaged = || Error::broken(format!("{name} is damaged: its SHA-256 does not match"));
-        message.map(Some).ok_or_else(damaged)
+        // Each attempt encrypts the message to other bytes, so compare the contents.
+        match self.read::<M>(name).await {
+            Ok(Some((existing, _))) if existing == *message => Ok(()),
+            Err(error) if error.is_transient() => Err(error),
+            _ => outcome,
+        }
+    }
+
+    /// Reads a segment or a manifest. Returns `None` if it does not exist.
+    async fn read<M: Stored>(&self, name: &str) -> Result<Option<Keyed<M>>, Error> {
+        self.get(name).await?.map(|object| self.envelopes.open(name, object)).transpose()
     }
 
     async fn files_if_present(&self, directory: &str) -> Result<Vec<String>, Error> {
@@ -426,28 +578,6 @@ impl Archive {
             async |name: String| self.storage.delete(&name).await.map_err(failed("delete", &name));
         stream::iter(names).map(delete).buffer_unordered(CONCURRENT_DELETES).try_collect().await
     }
-}
-
-/// Encodes and compresses a message, and appends the SHA-256 of the compressed bytes.
-pub(crate) fn seal(message: &impl Message) -> Bytes {
-    let mut sealed = compress(&message.encode_to_vec());
-    let hash = digest(&SHA256, &sealed);
-    sealed.extend_from_slice(hash.as_ref());
-    sealed.into()
-}
-
-fn compress(bytes: &[u8]) -> Vec<u8> {
-    let mut frame = zstd::bulk::compress(bytes, COMPRESSION_LEVEL).expect("the level is valid");
-    frame.shrink_to_fit();
-    frame
-}
-
-/// Decompresses a Zstandard frame. Returns `None` if the frame is damaged.
-fn decompress(frame: &[u8]) -> Option<Bytes> {
-    // `compress` records the size in the frame, so the contents go straight to their final place.
-    let size = zstd::zstd_safe::get_frame_content_size(frame).ok()??;
-    let size = usize::try_from(size).ok().filter(|size| *size < MAX_OBJECT_BYTES)?;
-    zstd::bulk::decompress(frame, size).ok().map(Bytes::from)
 }
 
 /// Checks a stream in etcd's snapshot format against the SHA-256 at its end.
@@ -487,19 +617,14 @@ impl SnapshotHash {
     }
 }
 
-impl io::Write for SnapshotHash {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.update(bytes);
-        Ok(bytes.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 fn failed(action: &'static str, name: &str) -> impl FnOnce(io::Error) -> Error {
     move |source| Error::Storage { action, name: name.to_owned(), source }
+}
+
+/// Describes a plain object that follows an encrypted one. No recorder writes such an object, and
+/// anybody with access to the storage could have made it up.
+fn unencrypted(name: &str) -> String {
+    format!("{name} is not encrypted, although the archive was encrypted before it")
 }
 
 /// Pads a number with leading zeros, so that object names sort in numeric order.
@@ -527,6 +652,8 @@ fn part_name(snapshot: &SnapshotManifest, number: u64) -> String {
 
 #[cfg(test)]
 mod tests {
+    use aws_lc_rs::digest::digest;
+
     use super::*;
 
     #[test]
@@ -543,15 +670,6 @@ mod tests {
             };
             assert_eq!(check(&snapshot).as_deref(), Some(expected.as_ref()), "{chunk_bytes}");
             assert_eq!(check(&snapshot[1..]), None, "{chunk_bytes}");
-        }
-    }
-
-    #[test]
-    fn only_a_whole_frame_is_decompressed() {
-        for contents in [&b""[..], &[7; 1000]] {
-            let frame = compress(contents);
-            assert_eq!(decompress(&frame).as_deref(), Some(contents));
-            assert_eq!(decompress(&frame[..frame.len() - 1]), None);
         }
     }
 }

@@ -6,8 +6,8 @@ use std::collections::VecDeque;
 use balsa_proto::balsa::standby::v1::{Generation, Segment};
 use tokio::task::JoinHandle;
 
-use super::{Archive, SEGMENTS, numbered};
-use crate::error::Error;
+use super::{Archive, Keyed, SEGMENTS, SNAPSHOTS, numbered, unencrypted};
+use crate::error::{Error, restorable};
 
 /// How many segments are fetched concurrently. A request to a bucket has a high latency, even for a
 /// small segment.
@@ -22,6 +22,9 @@ pub(crate) enum Next {
     NewGeneration(Generation),
 }
 
+/// A segment and its key, or `None` if the segment does not exist.
+type Fetched = Result<Option<Keyed<Segment>>, Error>;
+
 pub(crate) struct SegmentReader {
     archive: Archive,
     /// The id of the generation.
@@ -32,8 +35,10 @@ pub(crate) struct SegmentReader {
     /// One more than the highest segment number seen in a listing of the archive. A missing segment
     /// with a lower number has been lost, and is not merely unwritten.
     listed_end: u64,
+    /// Whether an object before the segment `next` was encrypted. All later ones must be, too.
+    is_encrypted: bool,
     /// The running downloads of the segment `next` and of the segments after it.
-    ahead: VecDeque<JoinHandle<Result<Option<Segment>, Error>>>,
+    ahead: VecDeque<JoinHandle<Fetched>>,
 }
 
 impl SegmentReader {
@@ -45,12 +50,18 @@ impl SegmentReader {
         first: u64,
         revision: i64,
     ) -> Result<SegmentReader, Error> {
+        let previous = first.saturating_sub(1);
+        let is_encrypted = archive.keys().is_some()
+            && (archive.is_encrypted(SNAPSHOTS, previous).await?
+                || archive.is_encrypted(SEGMENTS, previous).await?);
+
         let mut reader = SegmentReader {
             archive: archive.clone(),
             generation,
             next: first,
             revision,
             listed_end: first,
+            is_encrypted,
             ahead: VecDeque::new(),
         };
         reader.list().await?;
@@ -82,6 +93,7 @@ impl SegmentReader {
             Error::Broken { problem, .. } => {
                 Error::Broken { problem, last_revision: Some(self.revision) }
             }
+            Error::Key(why) => Error::Key(why + &restorable(Some(self.revision))),
             error => error,
         })
     }
@@ -89,7 +101,11 @@ impl SegmentReader {
     async fn read(&mut self) -> Result<Next, Error> {
         let name = numbered(SEGMENTS, self.next);
         let segment = match self.fetch().await? {
-            Some(segment) => segment,
+            Some((_, None)) if self.is_encrypted => return Err(Error::broken(unencrypted(&name))),
+            Some((segment, key)) => {
+                self.is_encrypted = key.is_some();
+                segment
+            }
             None if self.next < self.listed_end => {
                 return Err(Error::broken(format!("{name} is missing")));
             }
@@ -116,16 +132,17 @@ impl SegmentReader {
         Ok(Next::Segment(Box::new(segment)))
     }
 
-    async fn fetch(&mut self) -> Result<Option<Segment>, Error> {
+    async fn fetch(&mut self) -> Fetched {
         let end = self.listed_end.min(self.next + READ_AHEAD as u64);
         for number in self.next + self.ahead.len() as u64..end {
             let archive = self.archive.clone();
-            self.ahead.push_back(tokio::spawn(async move { archive.read_segment(number).await }));
+            self.ahead
+                .push_back(tokio::spawn(async move { archive.read_segment_and_key(number).await }));
         }
 
         match self.ahead.pop_front() {
             Some(fetch) => fetch.await.expect("fetching a segment does not panic"),
-            None => self.archive.read_segment(self.next).await,
+            None => self.archive.read_segment_and_key(self.next).await,
         }
     }
 }

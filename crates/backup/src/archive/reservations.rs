@@ -22,7 +22,7 @@ const KEPT_RESERVATIONS: usize = 100;
 impl Archive {
     /// The highest revision that a recorded cluster has reached, or that a restore has reserved.
     pub(crate) async fn highest_revision(&self) -> Result<i64, Error> {
-        let recorded = self.end().await?.head.unwrap_or_default().highest_revision();
+        let recorded = self.head_or_label().await?.unwrap_or_default().highest_revision();
         Ok(self.reservations().await?.into_iter().fold(recorded, i64::max))
     }
 

@@ -43,7 +43,7 @@ impl Archive {
         time: Timestamp,
     ) -> Result<Label, Error> {
         let mut times: Vec<_> = snapshots.iter().map(|snapshot| snapshot.time_ms).collect();
-        times.push(self.end().await?.head.map_or(u64::MAX, |head| head.closed_at.0));
+        times.push(self.head_or_label().await?.map_or(u64::MAX, |head| head.closed_at.0));
         let window = window(&times, time.0);
         if window.is_empty() {
             return Err(too_early(&snapshots[0]));

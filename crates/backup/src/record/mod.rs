@@ -158,8 +158,9 @@ impl<'a> Recorder<'a> {
     ///
     /// # Errors
     ///
-    /// [`Error::SecondRecorder`], or [`Error::Rejected`] if the archive or the login is wrong, or
-    /// the source is too old.
+    /// [`Error::SecondRecorder`], [`Error::Key`] if the key of the archive's last segment is
+    /// missing, or [`Error::Rejected`] if the archive or the login is wrong, or the source is too
+    /// old.
     pub async fn run(&self) -> Result<Infallible, Error> {
         tokio::select! {
             biased;
@@ -176,7 +177,7 @@ impl<'a> Recorder<'a> {
 
     async fn record_revisions(&self) -> Result<Infallible, Error> {
         let mut retries = Retries::new(self.log, "open the archive", RETRY_BACKOFF);
-        while let Err(error) = self.archive.initialize().await {
+        while let Err(error) = self.open_archive().await {
             self.retry(&mut retries, error).await?;
         }
         self.prune_due.notify_one();
@@ -197,6 +198,22 @@ impl<'a> Recorder<'a> {
                 }
             }
         }
+    }
+
+    /// Creates the archive, or checks that this recorder can continue it.
+    async fn open_archive(&self) -> Result<(), Error> {
+        let key = self.archive.current_key()?;
+        self.archive.initialize().await?;
+        let Some(key) = key else { return Ok(()) };
+
+        if self.archive.require_encryption().await? {
+            (self.log)(
+                "the archive is encrypted from now on. Its older objects stay readable without a \
+                 key until they expire, or until `kvctl backup prune` deletes them",
+            );
+        }
+        (self.log)(&format!("encrypting for the public key {}…", key.id));
+        Ok(())
     }
 
     /// Records in the archive that the source rejects the recorder's credentials.

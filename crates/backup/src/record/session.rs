@@ -25,7 +25,7 @@ use tonic::{Code, Status, Streaming};
 use super::Recorder;
 use super::decision::{self, Start};
 use super::polls::{Observation, Polls};
-use crate::archive::{End, Head, MAX_OBJECT_BYTES, MISSED_POLLS, NO_RECORDER, seal};
+use crate::archive::{End, Head, MAX_OBJECT_BYTES, MISSED_POLLS, NO_RECORDER};
 use crate::cluster::{Connection, FIRST_KEY, call, random_id};
 use crate::error::{Error, RETRY_BACKOFF, Retries};
 use crate::history::{self, SAMPLED_KEYS, SourceHistory, advance, take_fingerprint};
@@ -209,7 +209,7 @@ impl Recorder<'_> {
         }
 
         let head = Head { number: last.number + 1, recorder: self.id, halt: Some(halt), ..last };
-        self.store(&head, &seal(&head.to_segment())).await?;
+        self.store(&head, &self.archive.seal_segment(&head.to_segment())?).await?;
         self.report_halt(&head);
         sleep(self.settings.poll_interval).await;
         Ok(())
@@ -591,13 +591,13 @@ impl<'a> Segmenter<'a> {
         advance(self.head.fingerprint.get_or_insert_default(), &open.revisions);
         self.head.number += 1;
         self.head.closed_at = (self.recorder.clock)();
-        let sealed = seal(&Segment {
+        let sealed = self.recorder.archive.seal_segment(&Segment {
             revisions: open.revisions,
             attached_leases: std::mem::take(&mut self.ttls).into_values().collect(),
             all_leases: open.all_leases,
             compactions: open.compactions,
             ..self.head.to_segment()
-        });
+        })?;
 
         let bytes = sealed.len().min(QUEUE_BYTES) as u32;
         let space = timeout(QUEUE_TIMEOUT, Arc::clone(&self.queue_space).acquire_many_owned(bytes));

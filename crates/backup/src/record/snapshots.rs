@@ -60,10 +60,16 @@ impl Recorder<'_> {
         let generation = self.stored_head(|_| true).await.generation;
         let has_ended = |head: &Head| head.generation != generation;
 
-        let Snapshots { complete: mut snapshots, damaged } = self.archive.snapshots().await?;
+        let Snapshots { complete: mut snapshots, damaged, keys, .. } =
+            self.archive.snapshots().await?;
         snapshots.retain(|snapshot| snapshot.generation.as_ref() == Some(&generation));
         if let Some(newest) = snapshots.last() {
             self.status_mut().snapshot_at = Timestamp(newest.time_ms);
+        }
+        // A new key gets a snapshot at once, so that the old key is no longer needed for a restore.
+        let key = self.archive.current_key()?.map(|key| key.id.clone());
+        if snapshots.last().is_some_and(|newest| keys.get(&newest.segment) != key.as_ref()) {
+            snapshots.clear();
         }
 
         let interval = self.settings.snapshot_interval;

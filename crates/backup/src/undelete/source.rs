@@ -1,7 +1,6 @@
 //! Reads the selected keys from the cluster's history, a snapshot file or an archive.
 
-use std::fs::File;
-use std::io::{self, Seek};
+use std::io::{self, Read, Seek};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::{env, fmt};
@@ -17,8 +16,9 @@ use super::deletions::{Deletions, Version};
 use super::history::{self, Interruption, RangeHistory};
 use super::spool::{Spool, SpoolWriter, spool_error};
 use super::{Before, Progress, Undelete};
-use crate::archive::{Archive, Next, SnapshotHash, history_ends};
+use crate::archive::{Archive, Next, history_ends};
 use crate::cluster::{Cluster, Connector};
+use crate::encryption::{KeyFile, SnapshotFile};
 use crate::error::Error;
 use crate::restore::{RestorePoint, scratch_file};
 use crate::time::Timestamp;
@@ -33,27 +33,20 @@ pub enum Source<'a> {
         /// The file's name, for messages.
         path: PathBuf,
         /// The file's contents.
-        file: File,
+        file: SnapshotFile,
     },
     /// A continuous backup.
     Archive(Archive),
 }
 
 impl Source<'_> {
-    /// Opens a snapshot file, and checks its SHA-256.
+    /// Opens a snapshot file, and verifies it. A plain file needs no `keys`.
     ///
     /// # Errors
     ///
-    /// [`Error::File`], or [`Error::Broken`] if the file is damaged or not a snapshot.
-    pub fn snapshot(path: &Path) -> Result<Source<'static>, Error> {
-        let file = File::open(path).map_err(Error::file(path))?;
-        let mut hash = SnapshotHash::default();
-        io::copy(&mut &file, &mut hash).map_err(Error::file(path))?;
-        if hash.finish().is_none() {
-            let why = "is damaged, or not a snapshot file: it does not end with its SHA-256";
-            return Err(Error::broken(format!("{} {why}", path.display())));
-        }
-        Ok(Source::Snapshot { path: path.to_owned(), file })
+    /// Those of [`SnapshotFile::open`].
+    pub fn snapshot(path: &Path, keys: Option<&KeyFile>) -> Result<Source<'static>, Error> {
+        Ok(Source::Snapshot { path: path.to_owned(), file: SnapshotFile::open(path, keys)? })
     }
 }
 
@@ -103,7 +96,7 @@ impl Undelete<'_> {
                 }
             }
             Source::Snapshot { path, file } => {
-                read_snapshot(file, path, &mut |version| add(found, version))
+                read_snapshot(file.clone(), path, &mut |version| add(found, version))
             }
             Source::Archive(archive) => {
                 let mut snapshots = snapshots_of_last_history(archive).await?;
@@ -143,7 +136,8 @@ impl Undelete<'_> {
             }
             (Source::Snapshot { path, file }, Before::Revision(revision)) => {
                 let last = revision - 1;
-                let read = read_snapshot(file, path, &mut |version| add_up_to(last, version.kv));
+                let read =
+                    read_snapshot(file.clone(), path, &mut |version| add_up_to(last, version.kv));
                 let (oldest, latest) = read?.into_inner();
                 if last < oldest {
                     return Err(Error::Rejected(format!(
@@ -237,7 +231,7 @@ impl Undelete<'_> {
 
 /// Visits the versions in a snapshot file, and returns its revisions.
 fn read_snapshot(
-    mut file: &File,
+    mut file: impl Read + Seek,
     path: &Path,
     visit: Visitor<'_>,
 ) -> Result<RangeInclusive<Revision>, Error> {

@@ -1,6 +1,7 @@
 //! The real recorder, follower and cutover, against a model of their source, in simulated time.
 
 mod directed;
+mod encryption;
 mod random;
 mod rebuilds;
 mod server;

@@ -26,10 +26,14 @@ use balsa_raft_core::Random;
 use prost::Message;
 use tokio::time::sleep;
 
+use crate::encryption::{OLD, decrypt, key_file};
 use crate::server::Revisions;
 use crate::world::{DAY_MS, Process, World, restore, simulate};
 
 const STEPS: u64 = 30;
+
+/// From this seed on, the archive is encrypted.
+const FIRST_ENCRYPTED_SEED: u64 = 1_000_000;
 
 /// How long a slow bucket takes for each write.
 const SLOW_WRITE: Duration = Duration::from_secs(2);
@@ -43,9 +47,15 @@ fn disasters_lose_nothing() {
 }
 
 #[test]
-#[ignore = "1,000 seeds take 5 minutes; run by `make test-long`"]
+fn disasters_lose_nothing_in_an_encrypted_archive() {
+    run_seeds(FIRST_ENCRYPTED_SEED..FIRST_ENCRYPTED_SEED + 3);
+}
+
+#[test]
+#[ignore = "1,200 seeds take 6 minutes; run by `make test-long`"]
 fn disasters_lose_nothing_long() {
     run_seeds(0..1000);
+    run_seeds(FIRST_ENCRYPTED_SEED..FIRST_ENCRYPTED_SEED + 200);
 }
 
 fn run_seeds(seeds: std::ops::Range<u64>) {
@@ -139,8 +149,12 @@ struct Run {
 
 impl Run {
     fn new(seed: u64) -> Run {
+        let mut world = World::new();
+        if seed >= FIRST_ENCRYPTED_SEED {
+            world.keys = key_file(&[OLD]);
+        }
         Run {
-            world: World::new(),
+            world,
             rng: Random::new(seed),
             backup: None,
             is_fork_unseen: false,
@@ -478,7 +492,8 @@ impl Run {
     }
 }
 
-fn unseal(sealed: &[u8]) -> Segment {
+fn unseal(object: &[u8]) -> Segment {
+    let sealed = decrypt(object, OLD).unwrap_or_else(|| object.to_vec());
     let encoded = zstd::decode_all(&sealed[..sealed.len() - 32]).expect("decompress a segment");
     Segment::decode(&encoded[..]).expect("decode a segment")
 }

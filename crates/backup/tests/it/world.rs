@@ -9,8 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use balsa_backup::{
-    Archive, Cutover, Error, REVISION_BUMP, Rebuild, RebuildConfig, RebuildState, Recorder,
-    RecorderConfig, RestorePoint, RestoreReport, RestoreRequest, Standby, Timestamp,
+    Archive, Cutover, Error, KeyFile, REVISION_BUMP, Rebuild, RebuildConfig, RebuildState,
+    Recorder, RecorderConfig, RestorePoint, RestoreReport, RestoreRequest, Standby, Timestamp,
 };
 use balsa_kv_statemachine::auth::AuthChange;
 use balsa_kv_statemachine::{CompactRequest, Operation, PutRequest, Revision};
@@ -18,6 +18,7 @@ use balsa_proto::mvccpb::KeyValue;
 use tokio::task::{JoinHandle, LocalSet, spawn_local};
 use tokio::time::{Instant, sleep};
 
+use crate::encryption::read_snapshot;
 use crate::server::{Revisions, Server, all_keys, empty_machine, restored_machine};
 use crate::storage::Objects;
 
@@ -94,6 +95,8 @@ pub(crate) struct World {
     /// The histories that the source had before its present one.
     pub earlier: Vec<Revisions>,
     pub objects: Arc<Objects>,
+    /// The keys of the processes that start from now on.
+    pub keys: Option<KeyFile>,
     pub standby: Option<Server>,
     pub recorder: Option<Process<Error>>,
     pub follower: Option<Process<Result<(), Error>>>,
@@ -112,6 +115,7 @@ impl World {
             source: Server::source(),
             earlier: Vec::new(),
             objects: Arc::new(Objects { delay: Duration::from_millis(5), ..Objects::default() }),
+            keys: None,
             standby: None,
             recorder: None,
             follower: None,
@@ -143,12 +147,12 @@ impl World {
     }
 
     pub(crate) fn archive(&self) -> Archive {
-        Archive::new(self.objects.clone())
+        Archive::new(self.objects.clone()).with_keys(self.keys.clone())
     }
 
     /// The archive as it is now.
     pub(crate) fn frozen_archive(&self) -> Archive {
-        Archive::new(Arc::new(self.objects.frozen()))
+        Archive::new(Arc::new(self.objects.frozen())).with_keys(self.keys.clone())
     }
 
     pub(crate) fn revision(&self) -> i64 {
@@ -200,7 +204,7 @@ impl World {
             revision_bump: REVISION_BUMP,
         };
         let report = self.archive().restore(&request, &file, &mut |_| {}).await?;
-        self.restore_source(&(std::fs::read(file).expect("read the file"), Revisions::new()), 0);
+        self.restore_source(&(read_snapshot(&file), Revisions::new()), 0);
         Ok(report)
     }
 
@@ -307,7 +311,7 @@ impl World {
         if self.frozen_archive().download(&file, &mut |_| {}).await.is_err() {
             return false;
         }
-        self.standby = Some(Server::standby(&std::fs::read(file).expect("read the file")));
+        self.standby = Some(Server::standby(&read_snapshot(&file)));
         self.start_follower();
         true
     }
@@ -421,7 +425,7 @@ pub(crate) async fn restore(
     let request = RestoreRequest { point, snapshot, revision_bump: 0 };
     let report = archive.restore(&request, &file, &mut |_| {}).await?;
 
-    let machine = restored_machine(&std::fs::read(file).expect("read the file"), 0);
+    let machine = restored_machine(&read_snapshot(&file), 0);
     let view = machine.reader().view();
     assert_eq!(view.revision(), report.revision);
     Ok((report, (view.revision(), all_keys(&view))))

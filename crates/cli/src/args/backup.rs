@@ -4,9 +4,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use balsa_backup::{REVISION_BUMP, Timestamp};
+use balsa_backup::{Archive, KeyFile, REVISION_BUMP, Timestamp};
 use balsa_go_syntax::{parse_bool as boolean, parse_duration as duration};
 use clap::{Args, Subcommand};
+
+use crate::failure::Failure;
+use crate::settings::argument_variable;
 
 /// `backup …`
 #[derive(Clone, Debug, Subcommand)]
@@ -67,12 +70,54 @@ pub(crate) enum BackupCommand {
     },
 }
 
-/// The location of an archive.
+/// The location of an archive, and its keys.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct ArchiveArg {
     /// A directory, or s3://BUCKET/PREFIX with the credentials and the endpoint in AWS_* variables.
     #[arg(value_name = "ARCHIVE")]
     pub location: String,
+
+    /// The keys.
+    #[command(flatten)]
+    pub key: KeyArg,
+}
+
+impl ArchiveArg {
+    /// The archive, with its keys.
+    ///
+    /// # Errors
+    /// The location is invalid, or the key file cannot be used.
+    pub(crate) fn open(&self) -> Result<Archive, Failure> {
+        self.key.archive_at(&self.location)
+    }
+}
+
+/// The keys of an archive or a snapshot file.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct KeyArg {
+    /// A key file from `age-keygen`. Its last key encrypts the backups that the command writes, and
+    /// all its keys decrypt. The default is KVCTL_BACKUP_KEY_FILE.
+    #[arg(long, value_name = "FILE")]
+    pub backup_key_file: Option<PathBuf>,
+}
+
+impl KeyArg {
+    /// Reads the key file that the flag or the environment names, if there is one.
+    ///
+    /// # Errors
+    /// The key file cannot be used.
+    pub(crate) fn keys(&self) -> Result<Option<KeyFile>, Failure> {
+        let variable = || argument_variable("BACKUP_KEY_FILE").map(PathBuf::from);
+        Ok(self.backup_key_file.clone().or_else(variable).map(KeyFile::read).transpose()?)
+    }
+
+    /// The archive at `location`, with these keys.
+    ///
+    /// # Errors
+    /// The location is invalid, or the key file cannot be used.
+    pub(crate) fn archive_at(&self, location: &str) -> Result<Archive, Failure> {
+        Ok(Archive::at(location)?.with_keys(self.keys()?))
+    }
 }
 
 /// `backup record ARCHIVE`
@@ -201,6 +246,10 @@ pub(crate) struct ComparisonArgs {
     /// The standby's archive. The default is the location that `standby follow` last used.
     #[arg(long)]
     pub archive: Option<String>,
+
+    /// The archive's keys.
+    #[command(flatten)]
+    pub key: KeyArg,
 }
 
 /// `standby cutover`

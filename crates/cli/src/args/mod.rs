@@ -21,7 +21,8 @@ use clap::{Parser, Subcommand};
 
 pub(crate) use auth::{AuthCommand, RoleCommand, UserCommand};
 pub(crate) use backup::{
-    BackupCommand, ComparisonArgs, CutoverArgs, RecordArgs, RestoreArgs, SourceArgs, StandbyCommand,
+    BackupCommand, ComparisonArgs, CutoverArgs, KeyArg, RecordArgs, RestoreArgs, SourceArgs,
+    StandbyCommand,
 };
 pub(crate) use browse::{ConsoleArgs, FindArgs, HistoryArgs, LsArgs, ReadArgs};
 pub(crate) use undelete::UndeleteArgs;
@@ -698,11 +699,17 @@ pub(crate) enum SnapshotCommand {
         /// FILE.new, and fails. Use this in scheduled jobs.
         #[arg(long)]
         keep_other_history: bool,
+        /// The keys.
+        #[command(flatten)]
+        key: KeyArg,
     },
     /// Saves a snapshot from standard input. The file appears only once its SHA-256 is verified.
     Receive {
         /// The file.
         file: PathBuf,
+        /// The keys.
+        #[command(flatten)]
+        key: KeyArg,
     },
     /// An unknown subcommand, which is an error.
     #[command(external_subcommand)]

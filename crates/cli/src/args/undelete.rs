@@ -6,6 +6,7 @@ use balsa_backup::undelete::Before;
 use balsa_client::kv::Revision;
 use clap::Parser;
 
+use super::backup::KeyArg;
 use super::boolean;
 
 /// `undelete [PREFIX]...`
@@ -22,6 +23,10 @@ pub(crate) struct UndeleteArgs {
     /// Read from a snapshot file or an archive, instead of the cluster's history.
     #[arg(long, value_name = "FILE|ARCHIVE")]
     pub from: Option<String>,
+
+    /// The keys of an encrypted backup.
+    #[command(flatten)]
+    pub key: KeyArg,
 
     /// Put back the keys that existed just before a revision, a time, or the `last` deletion.
     /// Without this, the deletions are listed.

@@ -1,6 +1,6 @@
 //! `snapshot save` writes a backup of one member to a file or to standard output, and `snapshot
 //! receive` writes one from standard input to a file. Together they move a backup into or out of a
-//! container that has no shell.
+//! container that has no shell. With a key file, both write an encrypted snapshot.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -8,7 +8,10 @@ use std::io::{self, IsTerminal, Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use balsa_backup::{PartialFile, ProgressBar, SnapshotHash, replace_snapshot};
+use balsa_backup::{
+    Error, KeyFile, PartialFile, ProgressBar, SnapshotFile, SnapshotHash, SnapshotWriter,
+    is_encrypted, replace_encrypted_snapshot,
+};
 use balsa_proto::etcdserverpb::{SnapshotRequest, StatusRequest};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -23,6 +26,9 @@ use crate::terminal;
 /// How messages refer to the file name `-`.
 const STDOUT: &str = "standard output";
 
+/// How much of standard input is read at a time.
+const RECEIVE_BYTES: u64 = 128 << 10;
+
 /// How long a member may take to find a leader before its snapshot counts as stale.
 const ELECTION_WAIT: Duration = Duration::from_secs(10);
 const READ_BACKOFF: Duration = Duration::from_millis(100);
@@ -35,11 +41,15 @@ pub(crate) async fn run(
     globals: &GlobalFlags,
     command: Option<SnapshotCommand>,
 ) -> Result<(), Failure> {
-    let (words, keeps_other_history) = match command {
+    let (words, keeps_other_history, keys) = match command {
         None => return print_help(&["snapshot"], &[]),
         Some(SnapshotCommand::Other(words)) => return Err(unknown_subcommand(&words)),
-        Some(SnapshotCommand::Save { words, keep_other_history }) => (words, keep_other_history),
-        Some(SnapshotCommand::Receive { file }) => return receive(&file),
+        Some(SnapshotCommand::Save { words, keep_other_history, key }) => {
+            (words, keep_other_history, key.keys()?)
+        }
+        Some(SnapshotCommand::Receive { file, key }) => {
+            return receive(&file, key.keys()?.as_ref());
+        }
     };
     let [word] = words.as_slice() else {
         return Err(bad_arguments("snapshot save expects one argument <filename>"));
@@ -57,8 +67,8 @@ pub(crate) async fn run(
     let path = if pipe.is_some() { Path::new(STDOUT) } else { Path::new(word) };
     let saving = async {
         match &pipe {
-            Some(pipe) => download(&settings, pipe, path, false).await,
-            None => save(&settings, path, keeps_other_history).await,
+            Some(pipe) => download(&settings, pipe, keys.as_ref(), path, false).await,
+            None => save(&settings, path, keys.as_ref(), keeps_other_history).await,
         }
     };
     // As in etcdctl, the transfer has a timeout only if the flag is given.
@@ -133,22 +143,34 @@ async fn has_corruption_alarm(connection: &Connection) -> bool {
 async fn save(
     settings: &Settings,
     path: &Path,
+    keys: Option<&KeyFile>,
     keeps_other_history: bool,
 ) -> Result<String, Failure> {
     let replaces = path.metadata().is_ok_and(|old| old.is_file() && old.len() > 0);
     let mut new = path.as_os_str().to_owned();
     let must_compare = replaces && keeps_other_history;
     if must_compare {
+        check_key(path, keys)?;
         new.push(".new");
     }
 
     let file = PartialFile::create(new.as_ref()).map_err(write_failure(path))?;
-    let version = download(settings, file.as_file(), path, replaces).await?;
+    let version = download(settings, file.as_file(), keys, path, replaces).await?;
     file.persist().map_err(write_failure(path))?;
     if must_compare {
-        replace_snapshot(path, new.as_ref())?;
+        replace_encrypted_snapshot(path, new.as_ref(), keys)?;
     }
     Ok(version)
+}
+
+/// Fails if the old snapshot at `path` needs a key that is missing. Any other problem is left to
+/// the comparison with the new snapshot.
+fn check_key(path: &Path, keys: Option<&KeyFile>) -> Result<(), Failure> {
+    let hint = "--keep-other-history reads the old file. If its key is lost, move the file away";
+    match File::open(path).map(|old| SnapshotFile::unverified(old, path, keys)) {
+        Ok(Err(error @ Error::Key(_))) => Err(Failure::from(error).with_hint(hint)),
+        _ => Ok(()),
+    }
 }
 
 fn open_pipe() -> Result<File, Failure> {
@@ -164,7 +186,8 @@ fn open_pipe() -> Result<File, Failure> {
 /// whether `path` has an older snapshot.
 async fn download(
     settings: &Settings,
-    mut output: &File,
+    output: &File,
+    keys: Option<&KeyFile>,
     path: &Path,
     replaces: bool,
 ) -> Result<String, Failure> {
@@ -173,6 +196,7 @@ async fn download(
     check_member(settings, &connection, replaces.then_some(path)).await?;
     let mut chunks = connection.maintenance().snapshot(SnapshotRequest {}).await?.into_inner();
 
+    let mut output = SnapshotWriter::new(output, keys)?;
     let mut hash = SnapshotHash::default();
     let mut version = String::new();
     let mut bar = ProgressBar::new();
@@ -187,34 +211,57 @@ async fn download(
     }
 
     hash.finish().ok_or_else(hash_failure)?;
+    output.finish().map_err(write_failure(path))?;
     Ok(version)
 }
 
-fn receive(path: &Path) -> Result<(), Failure> {
+/// Writes standard input to a file. A snapshot that is already encrypted is stored as it is, and its
+/// key is needed to verify it.
+fn receive(path: &Path, keys: Option<&KeyFile>) -> Result<(), Failure> {
     let file = PartialFile::create(path).map_err(write_failure(path))?;
+    let mut buffer = Vec::new();
+    read_input(&mut buffer)?;
+    let arrives_encrypted = is_encrypted(&buffer);
+
+    let mut output =
+        SnapshotWriter::new(file.as_file(), if arrives_encrypted { None } else { keys })?;
     let mut hash = SnapshotHash::default();
-    let mut buffer = vec![0; 128 << 10];
     let mut received_bytes = 0;
-    loop {
-        let bytes = io::stdin().read(&mut buffer).map_err(|error| {
-            Failure::new(ExitKind::Error, format!("cannot read standard input: {error}"))
-        })?;
-        if bytes == 0 {
-            break;
+    while !buffer.is_empty() {
+        output.write_all(&buffer).map_err(write_failure(path))?;
+        if !arrives_encrypted {
+            hash.update(&buffer);
         }
-        file.as_file().write_all(&buffer[..bytes]).map_err(write_failure(path))?;
-        hash.update(&buffer[..bytes]);
-        received_bytes += bytes;
+        received_bytes += buffer.len();
+        read_input(&mut buffer)?;
     }
 
-    if hash.finish().is_none() {
-        return Err(hash_failure().with_hint(format_args!(
-            "standard input ended after {received_bytes} bytes. It must be a whole file from \
-             `snapshot save`; `kubectl exec` forwards standard input only with -i"
-        )));
+    let hint = format!(
+        "standard input ended after {received_bytes} bytes. It must be a whole file from \
+         `snapshot save`; `kubectl exec` forwards standard input only with -i"
+    );
+    if arrives_encrypted {
+        let stored = file.as_file().try_clone().map_err(write_failure(path))?;
+        let opened = SnapshotFile::unverified(stored, "the snapshot".as_ref(), keys);
+        match opened.and_then(|snapshot| snapshot.verify()) {
+            Err(damage @ Error::Broken { .. }) => return Err(Failure::from(damage).with_hint(hint)),
+            verified => verified?,
+        }
+    } else if hash.finish().is_none() {
+        return Err(hash_failure().with_hint(hint));
     }
+
+    output.finish().map_err(write_failure(path))?;
     file.persist().map_err(write_failure(path))?;
     terminal::print(format!("Snapshot saved at {}\n", path.display()).as_bytes())
+}
+
+/// Replaces `buffer` with the next bytes of standard input. It is empty at the end of the input.
+fn read_input(buffer: &mut Vec<u8>) -> Result<(), Failure> {
+    buffer.clear();
+    io::stdin().take(RECEIVE_BYTES).read_to_end(buffer).map(drop).map_err(|error| {
+        Failure::new(ExitKind::Error, format!("cannot read standard input: {error}"))
+    })
 }
 
 fn hash_failure() -> Failure {

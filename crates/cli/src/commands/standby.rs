@@ -47,7 +47,7 @@ pub(crate) async fn run(globals: &GlobalFlags, command: StandbyCommand) -> Resul
 
     match command {
         StandbyCommand::Follow(archive) => {
-            let archive = Archive::at(&archive.location)?;
+            let archive = archive.open()?;
             let mut signals = ShutdownSignals::receive()?;
             tokio::select! {
                 followed = standby.follow(&archive) => Ok(followed?),
@@ -93,7 +93,7 @@ async fn archive_of(standby: &Standby<'_>, args: &ComparisonArgs) -> Result<Arch
         Some(location) => location.clone(),
         None => standby.archive_location().await?,
     };
-    Ok(Archive::at(&location)?)
+    args.key.archive_at(&location)
 }
 
 async fn cut_over(

@@ -3,8 +3,8 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
+use balsa_backup::ProgressBar;
 use balsa_backup::undelete::{Action, Before, Deletion, Plan, Selection, Source, Undelete};
-use balsa_backup::{Archive, ProgressBar};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::json;
@@ -36,9 +36,9 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &UndeleteArgs) -> Result<()
     let source = match args.from.as_deref() {
         None => Source::History(&connector),
         Some(location) if location.contains("://") || Path::new(location).is_dir() => {
-            Source::Archive(Archive::at(location)?)
+            Source::Archive(args.key.archive_at(location)?)
         }
-        Some(path) => Source::snapshot(Path::new(path))?,
+        Some(path) => Source::snapshot(Path::new(path), args.key.keys()?.as_ref())?,
     };
 
     let client = Servers::new(&settings, &settings.endpoints)?.client();

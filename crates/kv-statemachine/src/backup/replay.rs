@@ -203,7 +203,7 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
         self.add_leases(leases);
     }
 
-    /// Writes the new database to an empty file, without the trailing SHA-256.
+    /// Writes the new database from its start to its end, without the trailing SHA-256.
     ///
     /// `revision_bump` is added to the latest revision. The new backup is compacted at that raised
     /// revision, so it contains no history.
@@ -211,11 +211,7 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
     /// # Errors
     ///
     /// If the revision gets too high, or an I/O error.
-    pub fn write(
-        mut self,
-        out: &mut (impl Write + Seek),
-        revision_bump: u64,
-    ) -> Result<(), BackupError> {
+    pub fn write(mut self, out: &mut impl Write, revision_bump: u64) -> Result<(), BackupError> {
         let revision = self.revision.saturating_add_unsigned(revision_bump);
         if revision > MAX_REVISION {
             return Err(invalid(format!("the revision would exceed {MAX_REVISION}")));
@@ -231,13 +227,13 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
         // `etcdutl` takes the revision from the last row. If no key was written at the final
         // revision, a row without a key records that revision.
         let last = versions.last().map_or(1, |version| version.written.main);
-        let keyless = (last < revision).then(|| Ok((compacted, Bytes::new())));
+        let keyless = (last < revision).then(|| (compacted, Bytes::new()));
 
         let mut scratch = self.scratch.into_inner().map_err(|error| error.into_error())?;
         scratch.rewind()?;
         let mut scratch = BufReader::with_capacity(BUFFER_BYTES, scratch);
         let mut position = 0;
-        let keys = versions.iter().map(|version| {
+        let mut keys = versions.iter().map(|version| {
             let mut row = vec![0; version.length];
             // Unlike `seek`, this keeps the buffer.
             scratch.seek_relative((version.offset - position).cast_signed())?;
@@ -248,25 +244,31 @@ impl<S: Read + Write + Seek> BackupReplay<S> {
         let leases = self.leases.iter();
         let leases: Rows =
             leases.filter_map(|(id, lease)| Some(codec::lease(*id, lease.ttl_seconds?))).collect();
-        let mut inherited = |bucket| self.inherited.remove(bucket).into_iter().flatten().map(Ok);
 
-        // The two meta pages come first, but depend on all other pages. Write placeholders now, and
-        // overwrite them at the end.
-        BoltWriter::new(None).finish()?.write(out)?;
-        let mut writer = BoltWriter::new(Some(out));
-        for bucket in [ALARMS, AUTH, ROLES, USERS] {
-            writer.bucket(bucket, inherited(bucket))?;
-        }
-        writer.bucket("cluster", [])?;
-        writer.bucket(KEYS, keys.chain(keyless))?;
-        writer.bucket(LEASES, leases.into_iter().map(Ok))?;
-        writer.bucket("members", [])?;
-        writer.bucket("members_removed", [])?;
-        writer.bucket(META, inherited(META))?;
+        let inherited = |bucket| self.inherited.get(bucket).cloned().into_iter().flatten().map(Ok);
+        let write_pages = |mut writer: BoltWriter, keys: &mut dyn Iterator<Item = _>| {
+            for bucket in [ALARMS, AUTH, ROLES, USERS] {
+                writer.bucket(bucket, inherited(bucket))?;
+            }
+            writer.bucket("cluster", [])?;
+            writer.bucket(KEYS, keys.chain(keyless.clone().map(Ok)))?;
+            writer.bucket(LEASES, leases.clone().into_iter().map(Ok))?;
+            writer.bucket("members", [])?;
+            writer.bucket("members_removed", [])?;
+            writer.bucket(META, inherited(META))?;
+            Ok::<_, BackupError>(writer.finish()?)
+        };
 
-        let first_pages = writer.finish()?;
-        out.rewind()?;
-        first_pages.write(out)?;
+        // The two meta pages come first, but depend on all other pages. The layout depends only on
+        // the sizes of the rows, so a dry run with blank rows determines it.
+        let longest = versions.iter().map(|version| version.length).max().unwrap_or(0);
+        let blank_row = Bytes::from(vec![0; longest]);
+        let blank_key = codec::change(Change::first_of(revision), false);
+        let blank =
+            |version: &LatestVersion| Ok((blank_key.clone(), blank_row.slice(..version.length)));
+        write_pages(BoltWriter::new(None), &mut versions.iter().map(blank))?.write(out)?;
+
+        write_pages(BoltWriter::new(Some(out)), &mut keys)?;
         Ok(out.flush()?)
     }
 

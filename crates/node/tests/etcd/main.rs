@@ -6,6 +6,7 @@ mod client;
 mod configurations;
 mod continuous;
 mod discovery;
+mod encrypted_backups;
 mod etcdctl;
 mod gateway;
 mod metrics;

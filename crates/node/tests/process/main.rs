@@ -36,6 +36,7 @@ mod discovery;
 // The hooks need LD_PRELOAD and the system calls of Linux.
 #[cfg(target_os = "linux")]
 mod durability;
+mod encrypted_backups;
 mod failover;
 // They connect from 127.0.0.2, and read /proc.
 #[cfg(target_os = "linux")]

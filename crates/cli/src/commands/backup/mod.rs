@@ -28,19 +28,18 @@ use crate::terminal;
 pub(crate) async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result<(), Failure> {
     match command {
         BackupCommand::Record(args) => record(globals, &args).await,
-        BackupCommand::List(archive) => list(globals, &Archive::at(&archive.location)?).await,
+        BackupCommand::List(archive) => list(globals, &archive.open()?).await,
         BackupCommand::Verify { archive, source_is_gone } => {
-            verify(&Archive::at(&archive.location)?, source_is_gone).await
+            verify(&archive.open()?, source_is_gone).await
         }
         BackupCommand::Prune { archive, retention } => {
-            let PruneReport { snapshots, segments, .. } =
-                Archive::at(&archive.location)?.prune(retention).await?;
+            let PruneReport { snapshots, segments, .. } = archive.open()?.prune(retention).await?;
             terminal::print(
                 format!("Deleted snapshots: {snapshots}, segments: {segments}\n").as_bytes(),
             )
         }
         BackupCommand::Accept { archive, source } => {
-            let accepted = accept(&Archive::at(&archive.location)?, source.as_deref()).await?;
+            let accepted = accept(&archive.open()?, source.as_deref()).await?;
             let text = format!(
                 "Accepted {accepted}\n\
                  The recorder resumes after its next poll. The earlier history will expire after \
@@ -48,12 +47,10 @@ pub(crate) async fn run(globals: &GlobalFlags, command: BackupCommand) -> Result
             );
             terminal::print(text.as_bytes())
         }
-        BackupCommand::Rebuild { archive, approve } => {
-            rebuild(&Archive::at(&archive.location)?, approve).await
-        }
+        BackupCommand::Rebuild { archive, approve } => rebuild(&archive.open()?, approve).await,
         BackupCommand::Restore(args) => restore(&args).await,
         BackupCommand::Download { archive, file } => {
-            let archive = Archive::at(&archive.location)?;
+            let archive = archive.open()?;
             let mut bar = ProgressBar::new();
             let snapshot = archive.download(&file, &mut |fraction| bar.show(fraction)).await?;
             drop(bar);
@@ -68,7 +65,7 @@ pub(crate) fn log(message: &str) {
 }
 
 async fn record(globals: &GlobalFlags, args: &RecordArgs) -> Result<(), Failure> {
-    let archive = Archive::at(&args.archive.location)?;
+    let archive = args.archive.open()?;
     let source = connector(&Settings::resolve(globals)?)?;
     let settings = RecorderConfig {
         snapshot_interval: args.snapshot_interval,
@@ -104,30 +101,40 @@ async fn list(globals: &GlobalFlags, archive: &Archive) -> Result<(), Failure> {
                 "to_revision": range.to_revision,
                 "from_time": range.from_time.to_string(),
                 "to_time": range.to_time.to_string(),
+                "key": range.key,
             })
         };
         let objects: serde_json::Value = ranges.iter().map(object).collect();
-        return terminal::print(format!("{objects}\n").as_bytes());
+        terminal::print(format!("{objects}\n").as_bytes())?;
+        return Ok(archive.check_all_keys().await?);
     }
 
+    let is_encrypted = ranges.iter().any(|range| range.key.is_some());
     let row = |range: &RestorableRange| {
-        vec![
+        let mut cells = vec![
             range.snapshot.to_string(),
             range.generation.to_string(),
             format_size(range.bytes),
             format!("{} to {}", range.from_revision, range.to_revision),
             range.from_time.to_string(),
             range.to_time.to_string(),
-        ]
+        ];
+        if is_encrypted {
+            cells.push(range.key.clone().unwrap_or_else(|| "not encrypted".to_owned()));
+        }
+        cells
     };
-    let headings = ["SNAPSHOT", "GENERATION", "SIZE", "REVISIONS", "FROM", "TO"];
+    let mut headings = vec!["SNAPSHOT", "GENERATION", "SIZE", "REVISIONS", "FROM", "TO"];
+    if is_encrypted {
+        headings.push("KEY");
+    }
     terminal::print(table(&headings, &ranges.iter().map(row).collect::<Vec<_>>()).as_bytes())?;
 
     for pair in ranges.windows(2).filter(|pair| pair[0].generation != pair[1].generation) {
         let RestorableRange { generation, reason, .. } = &pair[1];
         terminal::print_note(format_args!("generation {generation} has a gap before it: {reason}"));
     }
-    Ok(())
+    Ok(archive.check_all_keys().await?)
 }
 
 async fn accept(archive: &Archive, source: Option<&str>) -> Result<String, Failure> {
@@ -207,7 +214,7 @@ fn age(time: Timestamp) -> String {
 }
 
 async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
-    let archive = Archive::at(&args.archive.location)?;
+    let archive = args.archive.open()?;
     let point = args.revision.map(RestorePoint::Revision).or(args.time.map(RestorePoint::Time));
     let request = RestoreRequest {
         point: point.unwrap_or(RestorePoint::Latest),

@@ -1,14 +1,16 @@
 //! The commands that this binary offers when it is run under the name `etcdutl`. They are the ones
 //! that backup scripts and runbooks use, with etcdutl's flags and output.
 
+use std::fmt::Display;
 use std::fs::File;
 use std::sync::LazyLock;
 
+use balsa_backup::SnapshotFile;
 use balsa_kv_statemachine::backup::BackupStatus;
 use balsa_node::api::API_VERSION;
 
 use crate::flags::table::{DATA_DIR, Flag, Kind, NAME, Role, flag};
-use crate::flags::{FlagError, Values, parse_args};
+use crate::flags::{FlagError, Values, key_file, parse_args};
 use crate::restore::{self, RestoreOptions};
 
 pub(crate) const USAGE: &str = "\
@@ -85,9 +87,15 @@ fn defrag(values: &Values) -> Result<String, FlagError> {
 }
 
 fn status(file: &str, values: &Values) -> Result<String, FlagError> {
-    let status = File::open(file).map_err(Into::into).and_then(BackupStatus::read);
+    let unreadable = |error: &dyn Display| FlagError::Unavailable(format!("{file}: {error}"));
+    let opened = File::open(file).map_err(|error| unreadable(&error))?;
+    // As in etcd, the file need not have a SHA-256.
+    let database = SnapshotFile::unverified(opened, file.as_ref(), key_file(values)?.as_ref())
+        .and_then(|database| database.authenticate().map(|()| database))
+        .map_err(|error| FlagError::Unavailable(error.to_string()))?;
+
     let BackupStatus { hash, revision, keys, bytes, version } =
-        status.map_err(|error| FlagError::Unavailable(format!("{file}: {error}")))?;
+        BackupStatus::read(database).map_err(|error| unreadable(&error))?;
     let cells =
         [format!("{hash:x}"), revision.to_string(), keys.to_string(), size(bytes), version.clone()];
 

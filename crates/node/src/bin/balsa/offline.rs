@@ -11,8 +11,8 @@ use balsa_raft_core::Index;
 use balsa_raft_storage::StorageError;
 use serde_json::{Map, Value, json};
 
-use crate::flags::table::{Flag, Kind, implemented};
-use crate::flags::{FlagError, Values, parse_args};
+use crate::flags::table::{BACKUP_KEY_FILE, Flag, Kind, implemented};
+use crate::flags::{FlagError, Values, key_file, parse_args};
 use crate::help;
 
 pub(crate) const DATA_DIR: Flag =
@@ -32,7 +32,12 @@ const SKIP_HINT: &str =
     "If only some blocks of the state are damaged, --skip-damaged exports the other keys";
 
 pub(crate) const INSPECT_FLAGS: &[Flag] = &[DATA_DIR, WRITE_OUT];
-pub(crate) const EXPORT_FLAGS: &[Flag] = &[DATA_DIR, TO_INDEX, SKIP_DAMAGED];
+pub(crate) const EXPORT_FLAGS: &[Flag] = &[
+    DATA_DIR,
+    TO_INDEX,
+    SKIP_DAMAGED,
+    BACKUP_KEY_FILE.with_help("a key file from `age-keygen`, whose last key encrypts FILE"),
+];
 
 pub(crate) fn inspect(line: impl IntoIterator<Item = String>) -> Result<String, FlagError> {
     let line = parse_args(line, INSPECT_FLAGS, 0)?;
@@ -65,12 +70,18 @@ pub(crate) fn export(line: impl IntoIterator<Item = String>) -> Result<String, F
     let last = values.given(TO_INDEX).map(|index| index.number()).transpose()?;
     let skip_damaged = values.get(SKIP_DAMAGED).switch()?;
     let options = RescueOptions { last: last.map(Index), skip_damaged };
+    let keys = key_file(&values)?;
 
     let mut bar = ProgressBar::new();
     // Show the bar now, because no progress is reported while the state is being rebuilt.
     bar.show(0.0);
     let progress = &mut |fraction| bar.show(fraction);
-    match backup::rescue(data_dir(&values)?, Path::new(file), options, progress) {
+    let data_dir = data_dir(&values)?;
+    let exported = match keys {
+        Some(keys) => backup::rescue_encrypted(data_dir, Path::new(file), keys, options, progress),
+        None => backup::rescue(data_dir, Path::new(file), options, progress),
+    };
+    match exported {
         Ok(report) if !report.is_complete && !skip_damaged => {
             Ok(format!("{}{SKIP_HINT}\n", describe_export(file, &report)))
         }

@@ -9,7 +9,8 @@ use balsa_node::backup::{RestoreReport, RestoreSource};
 
 use crate::flags::table::*;
 use crate::flags::{
-    FlagError, Values, initial_members, log_store, node_builder, parse_args, revision_bump,
+    FlagError, Values, initial_members, key_file, log_store, node_builder, parse_args,
+    revision_bump,
 };
 
 const FROM_DATA_DIR: Flag = implemented(
@@ -31,6 +32,7 @@ pub(crate) const FLAGS: &[Flag] = &[
     INITIAL_ADVERTISE_PEER_URLS,
     FROM_DATA_DIR,
     WAL_DIR.with_help("with --from-data-dir: etcd's WAL directory"),
+    BACKUP_KEY_FILE.with_help("a key file from `age-keygen`, which decrypts FILE"),
     SKIP_HASH_CHECK,
     BUMP_REVISION.with_help("amount to add to the revision"),
     MARK_COMPACTED,
@@ -108,6 +110,7 @@ impl RestoreOptions {
         let node = node_builder()
             .name(&name)
             .data_dir(&data_dir)
+            .backup_keys(key_file(values)?)
             .storage(|storage| storage.log_store = log_store)
             .cluster(|cluster| {
                 cluster.token = values.text(INITIAL_CLUSTER_TOKEN).to_owned();

@@ -1,6 +1,7 @@
 //! Tests of what an upgrade relies on (docs/upgrades.md): old data stays readable, and a cluster
 //! changes its release one member at a time.
 
+mod encryption;
 mod older_format;
 mod rolling;
 

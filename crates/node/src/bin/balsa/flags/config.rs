@@ -8,7 +8,7 @@ use std::{fs, thread};
 
 use balsa_node::NodeBuilder;
 use balsa_node::api::{self, ConsoleMode, MetricsLevel};
-use balsa_node::backup::{Archive, RebuildConfig};
+use balsa_node::backup::{Archive, KeyFile, RebuildConfig};
 use balsa_node::config::{
     AuthConfig, AutoCompaction, ClientLimits, ClusterConfig, CorruptionChecks, Encryption,
     GrpcConfig, InitialMember, ListenAddress, MemoryLimit, RaftConfig, RootPassword, StorageConfig,
@@ -53,6 +53,7 @@ pub(crate) struct Settings {
     pub client_urls: Vec<String>,
     pub restore_from: Option<PathBuf>,
     pub waits_for_backup: bool,
+    pub backup_keys: Option<KeyFile>,
     /// The archive from which to rebuild a lost cluster, and how. It is set if `--restore-from`
     /// names an archive.
     pub rebuild: Option<(Archive, RebuildConfig)>,
@@ -157,6 +158,7 @@ impl Settings {
             .auto_compaction(self.auto_compaction)
             .memory_limit(self.memory_limit)
             .client_urls(&self.client_urls)
+            .backup_keys(self.backup_keys.clone())
             .bump_revision(self.revision_bump)
             .client_limits(ClientLimits {
                 timeout: balsa_raft_runtime::Settings::default_request_timeout(&self.raft),

@@ -29,7 +29,7 @@ pub(crate) use config::{Settings, Sockets, initial_members, revision_bump};
 pub(crate) use dev::{DEV_FLAGS, DevConfig};
 pub(crate) use discovery::Discovery;
 pub(crate) use names::{FLAGS, node_builder};
-pub(crate) use parse::log_store;
+pub(crate) use parse::{key_file, log_store};
 pub(crate) use values::Values;
 
 /// What the binary should do.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_node::api::{Jwt, MetricsLevel};
+use balsa_node::backup::KeyFile;
 use balsa_node::cluster::{Epoch, InitialMember};
 use balsa_node::config::{
     DiskReserve, Encryption, ListenAddress, LogFactory, MemoryLimit, PortSharing,
@@ -12,7 +13,8 @@ use balsa_node::config::{
 };
 use tracing::level_filters::LevelFilter;
 
-use super::values::{Url, Value, parse_time};
+use super::table::BACKUP_KEY_FILE;
+use super::values::{Url, Value, Values, parse_time};
 use super::{FlagError, Sockets};
 use crate::log::LogFormat;
 
@@ -31,6 +33,21 @@ pub(super) const LOG_LEVELS: &[(&str, LevelFilter)] = &[
     ("panic", LevelFilter::ERROR),
     ("fatal", LevelFilter::ERROR),
 ];
+
+/// Reads the key file of a subcommand, if it names one.
+pub(crate) fn key_file(values: &Values) -> Result<Option<KeyFile>, FlagError> {
+    let read = values.given(BACKUP_KEY_FILE).map(|path| KeyFile::read(path.text));
+    read.transpose().map_err(|error| FlagError::Unavailable(error.to_string()))
+}
+
+/// Reads a member's key file. A member needs it only for a restore, so a problem is only a warning.
+pub(super) fn lazy_key_file(value: Value<'_>, warnings: &mut Vec<String>) -> Option<KeyFile> {
+    let path = value.path()?;
+    Some(KeyFile::read(&path).unwrap_or_else(|error| {
+        warnings.push(format!("this member cannot restore an encrypted backup: {error}"));
+        KeyFile::lazy(path)
+    }))
+}
 
 /// Parses listen URLs. An address that is listed twice gets one socket. If it is listed both with
 /// and without TLS, the socket serves both.

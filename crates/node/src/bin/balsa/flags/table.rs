@@ -401,6 +401,9 @@ flags! {
     /// cluster is rebuilt after `kvctl backup rebuild`
     RESTORE_FROM: Text("restore-from", ""),
         given => config.restore_from = value.path();
+    /// a key file from `age-keygen`, which decrypts the backup in --restore-from
+    BACKUP_KEY_FILE: Text("backup-key-file", ""),
+        given => config.backup_keys = parse::lazy_key_file(value, warnings);
     /// wait until the file in --restore-from exists before bootstrapping; needs --bootstrap-member
     WAIT_FOR_BACKUP: Bool("wait-for-backup", "false"),
         given => config.waits_for_backup = value.switch()?;
