@@ -1,12 +1,15 @@
-"""A step of `rebuild`: a namespace is deleted twice, and comes back with `kvctl undelete` each time."""
+"""Steps of `rebuild`: a namespace is deleted twice, and comes back with `kvctl undelete` each time. The audit
+logs must say who deleted it, and the bucket must not show its secrets."""
 
 import base64
 import json
 import os
+import re
 import shutil
+import subprocess
 import time
 
-from support import ApiServer, check, output_of, running, wait_for
+from support import S3_SECRET, S3_USER, ApiServer, check, output_of, running, wait_for
 
 SHOP = ["--pattern=/registry/*/shop/*", "--pattern=/registry/namespaces/shop"]
 CORE, APPS = "/api/v1/namespaces/shop", "/apis/apps/v1/namespaces/shop"
@@ -16,6 +19,7 @@ WANTED = {f"{CORE}/secrets": 400, f"{CORE}/configmaps": 200, f"{CUSTOM}/widgets"
           f"{APPS}/deployments": 25, f"{APPS}/replicasets": 25, f"{CORE}/pods": 50}
 SECRET = b"the secret of the shop"
 WATCHED_SECONDS = 60
+ZSTANDARD_MAGIC = b"\x28\xb5\x2f\xfd"
 WIDGETS = {
     "metadata": {"name": "widgets.compat.test"},
     "spec": {"group": "compat.test", "scope": "Namespaced", "names": {"plural": "widgets", "kind": "Widget"},
@@ -102,3 +106,41 @@ def delete_and_undelete(installation, stack):
               f"the same {len(objects)} objects exist {WATCHED_SECONDS} s later")
         check(json.load(shop.request("GET", CORE))["status"]["phase"] == "Active", "the namespace is active")
     return revisions
+
+
+def check_audit_logs(installation, revisions):
+    text = "".join(path.read_text() for path in installation.work.glob("audit-*.log"))
+    writes = [(line["user"], line["revision"], operation["type"])
+              for line in map(json.loads, text.splitlines()) for operation in line.get("operations", [])
+              if operation.get("key") == "/registry/namespaces/shop" and "revision" in line]
+    marks = [user for user, revision, kind in writes if revision in revisions and kind == "put"]
+    deletes = [user for user, _, kind in writes if kind == "delete"]
+    check(marks == deletes == ["kubernetes"] * 2, f"the namespace was marked by {marks}, and deleted by {deletes}")
+    check(SECRET.decode() not in text, "the audit logs have no secret")
+
+
+def check_bucket(installation):
+    def run(*command, data=None, must_succeed=True):
+        return subprocess.run(command, input=data, capture_output=True, check=must_succeed).stdout
+
+    def get(path):
+        return run("curl", "--silent", "--fail", "--aws-sigv4", "aws:amz:us-east-1:s3",
+                   "--user", f"{S3_USER}:{S3_SECRET}", f"{os.environ['AWS_ENDPOINT']}/backups{path}")
+
+    def reveals(data):
+        starts = (found.start() for found in re.finditer(re.escape(ZSTANDARD_MAGIC), data))
+        frames = (run("zstd", "-dc", data=data[start:], must_succeed=False) for start in starts)
+        return any(SECRET in text or b"/registry/" in text for text in (data, *frames))
+
+    listing = get("?max-keys=10000").decode()
+    check("<IsTruncated>true" not in listing, "the bucket is listed completely")
+    names = re.findall("<Key>(.*?[^/])</Key>", listing)
+    readable, with_key = [], 0
+    for name in names:
+        data = get(f"/{name}")
+        if reveals(data):
+            readable.append(name)
+        if (start := data.find(b"age-encryption.org/")) >= 0:
+            with_key += reveals(run("age", "-d", "-i", installation.key, data=data[start:]))
+    check(with_key and not readable,
+          f"of {len(names)} objects, {len(readable)} show a secret or a key's name, and {with_key} do after `age -d`")
