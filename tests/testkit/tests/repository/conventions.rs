@@ -23,7 +23,9 @@ fn the_raft_crates_know_neither_the_store_nor_flags() {
 fn the_libraries_of_the_store_know_neither_flags_nor_the_prefix_of_errors() {
     let store = ["kv-service/src", "kv-statemachine/src", "kv-types/src"];
     forbid(&["--", "etcdserver:"], &store, &["kv-types/src/messages.rs"]);
-    forbid(&["--"], &["client/src", "etcd-api/src", "node/src"], &["node/src/bin"]);
+    // The text format of age begins with dashes.
+    let exceptions = ["node/src/bin", "node/src/encryption.rs"];
+    forbid(&["--"], &["client/src", "etcd-api/src", "node/src"], &exceptions);
 }
 
 #[test]
