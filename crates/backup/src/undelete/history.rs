@@ -46,7 +46,7 @@ pub(super) struct RangeHistory {
 impl RangeHistory {
     /// Starts to read the revisions from `first` to `last`.
     ///
-    /// Each history needs a connection of its own. While one is not read, it could otherwise use up
+    /// Each history needs a connection of its own. While one is not read, it could otherwise exhaust
     /// the connection's flow-control window, and stall the others.
     pub(super) async fn open(
         connection: Connection,

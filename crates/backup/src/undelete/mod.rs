@@ -126,7 +126,7 @@ impl Undelete<'_> {
         self.state_before(before, progress).await
     }
 
-    /// Compares keys with the cluster's, and changes nothing. `report` is told what [`Plan::apply`]
+    /// Compares keys with the cluster's, and changes nothing. `report` receives what [`Plan::apply`]
     /// would do with each key that differs.
     ///
     /// # Errors

@@ -121,7 +121,7 @@ impl Plan {
         self.applied.get(&action).copied().unwrap_or(0)
     }
 
-    /// Makes the writes, in batches. `report` is told about each key that is not written after all.
+    /// Makes the writes, in batches. `report` receives each key that is not written after all.
     ///
     /// This method is cancel safe, but the outcome of the last batch is unknown then.
     ///

@@ -300,7 +300,7 @@ async fn read_archive(
             }
         };
 
-        for revision in segment.revisions.into_iter().filter(|it| reached < it.revision) {
+        for revision in segment.revisions.into_iter().filter(|changes| reached < changes.revision) {
             for change in revision.changes {
                 let kv = KeyValue {
                     key: change.key,
@@ -329,7 +329,7 @@ async fn snapshots_of_last_history(archive: &Archive) -> Result<Vec<SnapshotMani
     let history = |snapshot: &SnapshotManifest| snapshot.generation.as_ref().map(|of| of.history);
     let (newest, _) = archive.plan(RestorePoint::Latest, None).await?;
     let mut snapshots = archive.snapshots().await?.complete;
-    snapshots.retain(|it| it.segment < newest.segment && history(it) == history(&newest));
+    snapshots.retain(|older| older.segment < newest.segment && history(older) == history(&newest));
     snapshots.push(newest);
     Ok(snapshots)
 }

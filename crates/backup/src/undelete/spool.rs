@@ -130,7 +130,7 @@ mod tests {
         }
 
         let spool = writer.finish(Revision(keys + 2)).expect("there is space");
-        let read = spool.slots.iter().map(|slot| spool.read(slot).expect("it is readable"));
+        let read = spool.slots.iter().map(|slot| spool.read(slot).expect("read the row"));
         assert_eq!(read.collect::<Vec<_>>(), last);
     }
 }
