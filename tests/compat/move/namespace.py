@@ -2,7 +2,6 @@
 logs must say who deleted it, and the bucket must not show its secrets."""
 
 import base64
-import contextlib
 import json
 import os
 import re
@@ -44,18 +43,11 @@ class Shop:
             "clusters": [{"name": "compat", "cluster": server}],
             "users": [{"name": "admin", "user": {"token": "secret"}}]}))
         path = f"{os.environ['PATH']}:{installation.arguments.build}/kubernetes/programs/bin"
-        self.command = [shutil.which("kube-controller-manager", path=path), f"--kubeconfig={config}",
-                        "--secure-port=0", "--leader-elect=false", "--kube-api-qps=500", "--kube-api-burst=500"]
-        self.log = installation.work / "controllers.log"
-        self.stack = stack.enter_context(contextlib.ExitStack())
-        self.restart_controllers()
-
-    def restart_controllers(self):
-        self.stack.close()
-        self.log.write_text("")
-        self.controllers = self.stack.enter_context(running(self.command, self.log))
-        wait_for("the garbage collector", lambda: "Proceeding to collect garbage" in self.log.read_text(),
-                 self.controllers)
+        command = [shutil.which("kube-controller-manager", path=path), f"--kubeconfig={config}",
+                   "--secure-port=0", "--leader-elect=false", "--kube-api-qps=500", "--kube-api-burst=500"]
+        log = installation.work / "controllers.log"
+        self.controllers = stack.enter_context(running(command, log))
+        wait_for("the garbage collector", lambda: "Proceeding to collect garbage" in log.read_text(), self.controllers)
 
     def request(self, method, path, body=None):
         return ApiServer(self.port).request(method, path, body)
@@ -99,7 +91,6 @@ def delete_and_undelete(installation, stack):
     revisions = []
     for source in ([], [f"--from={installation.archive}"]):
         shop.delete()
-        shop.restart_controllers()
         installation.create_object()
         if source:
             revision = json.loads(output_of(*installation.kvctl("get", "any", "-w", "json")))["header"]["revision"]

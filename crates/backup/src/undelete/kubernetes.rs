@@ -1,4 +1,4 @@
-//! Recognizes the objects that Kubernetes has begun to delete.
+//! Reads the metadata of Kubernetes' objects: their owners, and whether their deletion has begun.
 //!
 //! Kubernetes often deletes an object in two steps. It first *marks* the object with a
 //! `deletionTimestamp`, and deletes the key when its controllers have cleaned up. If a marked version
@@ -7,11 +7,24 @@
 use bytes::Bytes;
 use memchr::memmem;
 use prost::Message;
+use serde_json::Value;
 
 use crate::time::Timestamp;
 
 /// The start of a value in Kubernetes' protobuf encoding. Custom resources are in JSON instead.
 const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
+
+/// What matters about an object when it is brought back.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Metadata {
+    pub uid: String,
+    /// The UIDs of its owners. Kubernetes deletes an object whose owners are all gone.
+    pub owners: Vec<String>,
+    /// The object's name, if the object is a namespace.
+    pub namespace: Option<String>,
+    /// When its deletion was requested, if it was.
+    pub marked_at: Option<Timestamp>,
+}
 
 /// The mark on an object whose deletion has begun.
 #[derive(Debug, PartialEq, Eq)]
@@ -49,11 +62,21 @@ struct Object {
 struct ObjectMeta {
     #[prost(string, tag = "1")]
     name: String,
+    #[prost(string, tag = "5")]
+    uid: String,
     /// The end of the grace period.
     #[prost(message, optional, tag = "9")]
     deletion_timestamp: Option<Time>,
     #[prost(uint64, tag = "10")]
     deletion_grace_period_seconds: u64,
+    #[prost(message, repeated, tag = "13")]
+    owner_references: Vec<OwnerReference>,
+}
+
+#[derive(Message)]
+struct OwnerReference {
+    #[prost(string, tag = "4")]
+    uid: String,
 }
 
 #[derive(Message)]
@@ -62,30 +85,58 @@ struct Time {
     seconds: u64,
 }
 
-impl Mark {
-    /// The mark in a value; `None` if the value is not a Kubernetes object, or has none.
-    pub(super) fn of(value: &Bytes) -> Option<Mark> {
+impl Metadata {
+    /// The metadata in a value; `None` if the value is not a Kubernetes object.
+    pub(super) fn of(value: &Bytes) -> Option<Metadata> {
         if value.starts_with(PROTOBUF_MAGIC) {
             let Envelope { type_meta, object: Object { metadata } } =
                 Envelope::decode(value.slice(PROTOBUF_MAGIC.len()..)).ok()?;
-            let end = Timestamp(metadata.deletion_timestamp?.seconds.saturating_mul(1000));
+            let end =
+                metadata.deletion_timestamp.map(|end| Timestamp(end.seconds.saturating_mul(1000)));
             let is_namespace = type_meta.api_version == "v1" && type_meta.kind == "Namespace";
-            return Some(Mark {
-                time: requested_at(end, metadata.deletion_grace_period_seconds),
+            return Some(Metadata {
+                uid: metadata.uid,
+                owners: metadata.owner_references.into_iter().map(|owner| owner.uid).collect(),
                 namespace: is_namespace.then_some(metadata.name),
+                marked_at: end.map(|end| requested_at(end, metadata.deletion_grace_period_seconds)),
             });
         }
 
-        memmem::find(value, b"\"deletionTimestamp\"")?;
-        let object: serde_json::Value = serde_json::from_slice(value).ok()?;
+        memmem::find(value, b"\"apiVersion\"")?;
+        let object: Value = serde_json::from_slice(value).ok()?;
         let kind = (object["apiVersion"].as_str()?, object["kind"].as_str()?);
         let metadata = &object["metadata"];
-        let end = metadata["deletionTimestamp"].as_str()?.parse().ok()?;
-        let name = metadata["name"].as_str().filter(|_| kind == ("v1", "Namespace"));
-        Some(Mark {
-            time: requested_at(end, metadata["deletionGracePeriodSeconds"].as_u64().unwrap_or(0)),
-            namespace: name.map(str::to_owned),
+        let uid_of = |object: &Value| object["uid"].as_str().unwrap_or_default().to_owned();
+        let end = metadata["deletionTimestamp"].as_str().and_then(|end| end.parse().ok());
+        let grace_seconds = metadata["deletionGracePeriodSeconds"].as_u64().unwrap_or(0);
+        let is_namespace = kind == ("v1", "Namespace");
+        Some(Metadata {
+            uid: uid_of(metadata),
+            owners: metadata["ownerReferences"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .map(uid_of)
+                .collect(),
+            namespace: if is_namespace {
+                metadata["name"].as_str().map(str::to_owned)
+            } else {
+                None
+            },
+            marked_at: end.map(|end| requested_at(end, grace_seconds)),
         })
+    }
+}
+
+impl Mark {
+    /// The mark in a value; `None` if the value is not a Kubernetes object, or has none.
+    pub(super) fn of(value: &Bytes) -> Option<Mark> {
+        // Few versions have a mark, and searching for it is much faster than parsing JSON.
+        if !value.starts_with(PROTOBUF_MAGIC) {
+            memmem::find(value, b"\"deletionTimestamp\"")?;
+        }
+        let Metadata { marked_at, namespace, .. } = Metadata::of(value)?;
+        Some(Mark { time: marked_at?, namespace })
     }
 }
 
@@ -110,6 +161,7 @@ mod tests {
                 name: "shop".to_owned(),
                 deletion_timestamp: seconds.map(|seconds| Time { seconds }),
                 deletion_grace_period_seconds: 30,
+                ..ObjectMeta::default()
             };
             let envelope = Envelope { type_meta, object: Object { metadata } };
             Mark::of(&[PROTOBUF_MAGIC, &envelope.encode_to_vec()].concat().into())

@@ -12,6 +12,7 @@ mod deletions;
 mod history;
 mod kubernetes;
 mod leases;
+mod order;
 mod plan;
 mod selection;
 mod source;

@@ -3,15 +3,17 @@
 //! Each write is conditional on what the comparison has seen. So a key that a client writes in the
 //! meantime is never overwritten, and it is safe to repeat a write.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use balsa_client::kv::{
     Compare, KeyValue, KvError, PutRequest, RequestOp, ResponseOp, Revision, TxnRequest,
 };
 use balsa_client::{Client, Consistency};
 
-use super::kubernetes::Mark;
+use super::kubernetes::{Mark, Metadata};
 use super::leases::Leases;
+use super::order::{Order, Ownership};
 use super::spool::{Slot, Spool};
 use super::{Deletion, Progress, Report};
 use crate::error::Error;
@@ -23,6 +25,10 @@ const BATCH_KEYS: usize = 120;
 /// The most bytes in a transaction of several keys. It is within the default of
 /// `--max-request-bytes`.
 const BATCH_BYTES: usize = 1 << 20;
+
+/// The pause between two [stages](super::order), in which Kubernetes' garbage collector learns of
+/// the objects so far. It usually takes milliseconds, but cannot be observed.
+const SETTLING_TIME: Duration = Duration::from_secs(3);
 
 /// What happens to a key that differs from the cluster's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -49,6 +55,8 @@ pub struct Plan {
     expected: Vec<Revision>,
     /// The number of the spool's keys that have been dealt with.
     done: usize,
+    /// The values of `done` at which the writes still have to pause, ascending.
+    pauses: VecDeque<usize>,
     unchanged: u64,
     planned: BTreeMap<Action, u64>,
     applied: BTreeMap<Action, u64>,
@@ -64,17 +72,22 @@ impl Plan {
         let mut planned = BTreeMap::new();
         let mut unchanged = 0;
         let mut expected = Vec::new();
+        let mut ownership = Ownership::default();
 
         let mut comparison = Comparison::new(client);
         while let Some(pairs) = comparison.next(&spool).await? {
             let mut actions = Vec::new();
             for (index, Pair { old, live }) in (comparison.done - pairs.len()..).zip(pairs) {
+                if live.as_ref().is_some_and(|live| is_same(live, &old)) {
+                    unchanged += 1;
+                    continue;
+                }
+
+                let metadata = Metadata::of(&old.value);
                 let action = match &live {
-                    Some(live) if is_same(live, &old) => {
-                        unchanged += 1;
-                        continue;
+                    _ if metadata.as_ref().is_some_and(|old| old.marked_at.is_some()) => {
+                        Action::Terminating
                     }
-                    _ if Mark::of(&old.value).is_some() => Action::Terminating,
                     Some(live) if !may_overwrite => {
                         reject_terminating_namespace(live)?;
                         Action::Keep
@@ -84,6 +97,9 @@ impl Plan {
                     None => Action::Restore,
                 };
 
+                if let (Action::Restore, Some(metadata)) = (action, &metadata) {
+                    ownership.add(expected.len(), metadata);
+                }
                 if matches!(action, Action::Restore | Action::Overwrite) {
                     // The slots up to `index` are not read again, so the writes can take their place.
                     spool.slots[expected.len()] = spool.slots[index];
@@ -96,8 +112,15 @@ impl Plan {
         }
 
         spool.slots.truncate(expected.len());
+        let mut pauses = VecDeque::new();
+        if let Some(Order { keys, pauses: at }) = ownership.order(expected.len()) {
+            spool.slots = keys.iter().map(|key| spool.slots[*key]).collect();
+            expected = keys.iter().map(|key| expected[*key]).collect();
+            pauses = at.into();
+        }
+
         let (client, applied) = (client.clone(), BTreeMap::new());
-        Ok(Plan { client, spool, expected, done: 0, unchanged, planned, applied })
+        Ok(Plan { client, spool, expected, done: 0, pauses, unchanged, planned, applied })
     }
 
     /// The revision whose state comes back.
@@ -135,7 +158,12 @@ impl Plan {
     ) -> Result<(), E> {
         let mut max_keys = BATCH_KEYS;
         while self.done < self.expected.len() {
-            let kvs = read_batch(&self.spool, self.done, max_keys)?;
+            if self.pauses.front() == Some(&self.done) {
+                tokio::time::sleep(SETTLING_TIME).await;
+                self.pauses.pop_front();
+            }
+            let stage_keys = self.pauses.front().map_or(usize::MAX, |pause| pause - self.done);
+            let kvs = read_batch(&self.spool, self.done, max_keys.min(stage_keys))?;
             let expected = &self.expected[self.done..];
 
             let outcomes = match write(&self.client, &kvs, expected).await {

@@ -43,8 +43,7 @@ pub(super) struct SpoolWriter {
 pub struct Spool {
     file: File,
     pub(super) revision: Revision,
-    /// The keys in the order of their creation. Kubernetes would delete an object that came back
-    /// before its owner.
+    /// The keys in the order of their creation.
     pub(super) slots: Vec<Slot>,
 }
 

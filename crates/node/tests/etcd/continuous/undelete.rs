@@ -222,6 +222,30 @@ async fn a_kubernetes_namespace_is_one_deletion_that_begins_with_its_mark() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn pods_come_back_after_their_owners_and_before_their_namespace() {
+    let site = Site::start(&balsa(), &[]).await;
+    let objects = [
+        ("Namespace", ""),
+        ("Pod", "ReplicaSet"),
+        ("ReplicaSet", "Deployment"),
+        ("Deployment", ""),
+    ];
+    for (kind, owner) in objects {
+        let owners = if owner.is_empty() { json!([]) } else { json!([{ "uid": owner }]) };
+        let metadata = json!({ "name": "shop", "uid": kind, "ownerReferences": owners });
+        let object = json!({ "apiVersion": "v1", "kind": kind, "metadata": metadata });
+        put(&site.cluster, &format!("/registry/{kind}"), &object.to_string()).await;
+    }
+    site.run("del --prefix /registry/");
+
+    site.run("undelete /registry/ --before last");
+    let revisions: Vec<_> =
+        keys_at(&site.cluster, 0).await.iter().map(|kv| kv.mod_revision).collect();
+    // By key: the deployment, the namespace, the pod and the replica set.
+    assert_eq!(revisions, [7, 9, 8, 7]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn large_values_come_back_within_low_limits() {
     for program in servers() {
         let site = Site::start(&program, &["--max-txn-ops=8", "--max-request-bytes=200000"]).await;
