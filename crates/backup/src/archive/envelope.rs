@@ -19,11 +19,12 @@
 //! once. Each message still has its own nonce, and therefore its own payload key.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::{fmt, slice};
 
 use aws_lc_rs::digest::{SHA256, SHA256_OUTPUT_LEN, digest};
 use aws_lc_rs::{constant_time, hmac};
+use balsa_panics::lock;
 use balsa_proto::balsa::standby::v1::{Generation, Halt, Segment, SnapshotManifest};
 use bytes::{BufMut, Bytes};
 use prost::Message;
@@ -130,7 +131,8 @@ impl Envelopes {
         append_sha256(&mut object);
 
         frame.extend_from_slice(mac(key, name, &object).as_ref());
-        encrypt(&self.shared_header(key), &frame, &mut object);
+        let mut object = encrypt(object, &self.shared_header(key), frame);
+        object.shrink_to_fit();
         object.into()
     }
 
@@ -161,9 +163,7 @@ impl Envelopes {
     pub(super) fn seal_part(contents: &[u8], key: Option<&Key>) -> Bytes {
         let frame = compress(contents);
         let Some(key) = key else { return frame.into() };
-        let mut object = Vec::new();
-        encrypt(&Header::new(key), &frame, &mut object);
-        object.into()
+        encrypt(Vec::new(), &Header::new(key), frame).into()
     }
 
     /// Decodes a part. Returns `None` if it is damaged. A part has the key of its manifest, which
@@ -277,10 +277,6 @@ fn decompress(frame: &[u8]) -> Option<Bytes> {
     zstd::bulk::decompress(frame, size).ok().map(Bytes::from)
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use balsa_proto::balsa::standby::v1::{Claim, Fingerprint, KeyVersion};
@@ -353,8 +349,7 @@ mod tests {
         for (signer, is_forged) in [(&key, false), (&other, true)] {
             let mut frame = compress(&segment().encode_to_vec());
             frame.extend_from_slice(mac(signer, NAME, &label).as_ref());
-            let mut object = label.clone();
-            encrypt(&Header::new(&key), &frame, &mut object);
+            let object = encrypt(label.clone(), &Header::new(&key), frame);
             assert_eq!(is_broken(&envelopes, NAME, object), is_forged);
         }
     }

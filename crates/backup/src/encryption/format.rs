@@ -8,7 +8,7 @@ use std::sync::Arc;
 use age::secrecy::ExposeSecret;
 use age::{DecryptError, Decryptor, EncryptError, Encryptor, Identity, Recipient};
 use age_core::format::{FILE_KEY_BYTES, FileKey, Stanza};
-use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, Tag, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use chacha20::ChaCha20;
 use chacha20::cipher::{KeyIvInit, StreamCipher, StreamCipherSeek};
@@ -130,11 +130,11 @@ impl Place {
 }
 
 impl Cipher {
-    /// Encrypts the data from `start` to the end of `buffer` in place, and appends its tag.
-    pub(super) fn seal(&self, place: Place, buffer: &mut Vec<u8>, start: usize) {
+    /// Encrypts a chunk's data in place, and returns its tag.
+    pub(super) fn seal(&self, place: Place, data: &mut [u8]) -> Tag {
         let nonce = Nonce::assume_unique_for_key(place.nonce());
-        let tag = self.aead.seal_in_place_separate_tag(nonce, Aad::empty(), &mut buffer[start..]);
-        buffer.extend_from_slice(tag.expect("a chunk is short enough").as_ref());
+        let tag = self.aead.seal_in_place_separate_tag(nonce, Aad::empty(), data);
+        tag.expect("a chunk is short enough")
     }
 
     /// Authenticates a chunk, and decrypts it in place. Returns its data, or `None` if it is
@@ -155,18 +155,31 @@ impl Cipher {
     }
 }
 
-/// Appends an age file with this header and `data` to `out`.
-pub(crate) fn encrypt(header: &Header, data: &[u8], out: &mut Vec<u8>) {
-    let chunks = data.len().div_ceil(CHUNK_BYTES).max(1);
-    out.reserve_exact(header.bytes.len() + FILE_NONCE_BYTES + data.len() + chunks * TAG_BYTES);
-    let cipher = header.begin_file(out);
+/// Returns `prefix`, followed by an age file with this header and `data`.
+///
+/// The result reuses the buffer of `data`. For a large object, the page faults of a second buffer
+/// would cost as much as the cipher.
+pub(crate) fn encrypt(mut prefix: Vec<u8>, header: &Header, mut data: Vec<u8>) -> Vec<u8> {
+    let cipher = header.begin_file(&mut prefix);
+    let length = data.len();
+    let chunks = length.div_ceil(CHUNK_BYTES).max(1);
+    let added = prefix.len() + chunks * TAG_BYTES;
+    data.reserve_exact(added);
+    data.resize(length + added, 0);
 
-    for index in 0..chunks {
-        let start = out.len();
-        let end = data.len().min((index + 1) * CHUNK_BYTES);
-        out.extend_from_slice(&data[index * CHUNK_BYTES..end]);
-        cipher.seal(Place { index: index as u64, is_last: index + 1 == chunks }, out, start);
+    // Each chunk moves toward the end, so the last one must move first.
+    for index in (0..chunks).rev() {
+        let plain = index * CHUNK_BYTES..length.min((index + 1) * CHUNK_BYTES);
+        let start = prefix.len() + index * SEALED_CHUNK_BYTES;
+        let end = start + plain.len();
+        data.copy_within(plain, start);
+        let place = Place { index: index as u64, is_last: index + 1 == chunks };
+        let tag = cipher.seal(place, &mut data[start..end]);
+        data[end..end + TAG_BYTES].copy_from_slice(tag.as_ref());
     }
+
+    data[..prefix.len()].copy_from_slice(&prefix);
+    data
 }
 
 /// Decrypts an age file that begins with `header`, in place. Returns its data, or `None` if it is
@@ -250,8 +263,7 @@ mod tests {
             for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES] {
                 let data: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();
 
-                let mut ours = Vec::new();
-                encrypt(&Header::new(key), &data, &mut ours);
+                let ours = encrypt(Vec::new(), &Header::new(key), data.clone());
                 let decryptor = Decryptor::new_buffered(&ours[..]).unwrap();
                 let mut reader = decryptor.decrypt(iter::once(&*key.identity as _)).unwrap();
                 let mut decrypted = Vec::new();
@@ -270,8 +282,7 @@ mod tests {
     fn chunks_cannot_be_dropped_added_or_reordered() {
         let keys = key_file(&generate().0).all().unwrap();
         let header = Header::new(&keys[0]);
-        let mut file = Vec::new();
-        encrypt(&header, &vec![7; 3 * CHUNK_BYTES], &mut file);
+        let file = encrypt(Vec::new(), &header, vec![7; 3 * CHUNK_BYTES]);
 
         let (start, payload) = file.split_at(header.bytes.len() + FILE_NONCE_BYTES);
         let chunks: Vec<&[u8]> = payload.chunks(SEALED_CHUNK_BYTES).collect();
@@ -286,8 +297,7 @@ mod tests {
     fn files_that_share_a_header_do_not_share_a_key_stream() {
         let header = Header::new(&key_file(&generate().0).current().unwrap());
         let [one, other] = [(); 2].map(|()| {
-            let mut file = Vec::new();
-            encrypt(&header, &[0; 32], &mut file);
+            let mut file = encrypt(Vec::new(), &header, vec![0; 32]);
             file.split_off(header.bytes.len() + FILE_NONCE_BYTES)
         });
         assert_ne!(one[..32], other[..32]);

@@ -236,7 +236,8 @@ impl<W: Write> SnapshotWriter<W> {
     pub fn finish(mut self) -> io::Result<()> {
         if let Some(cipher) = &self.cipher {
             let place = Place { index: self.index, is_last: true };
-            cipher.seal(place, &mut self.buffer, self.chunk_start);
+            let tag = cipher.seal(place, &mut self.buffer[self.chunk_start..]);
+            self.buffer.extend_from_slice(tag.as_ref());
             self.out.write_all(&self.buffer)?;
         }
         self.out.flush()
@@ -250,7 +251,8 @@ impl<W: Write> Write for SnapshotWriter<W> {
         // A full chunk stays open until more data arrives, because it may be the last one.
         if self.buffer.len() - self.chunk_start == CHUNK_BYTES && !bytes.is_empty() {
             let place = Place { index: self.index, is_last: false };
-            cipher.seal(place, &mut self.buffer, self.chunk_start);
+            let tag = cipher.seal(place, &mut self.buffer[self.chunk_start..]);
+            self.buffer.extend_from_slice(tag.as_ref());
             self.index += 1;
             self.chunk_start = self.buffer.len();
         }
