@@ -60,7 +60,7 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: test-long bench bench-clients bench-encryption bench-engines faults doc-check proto-check sim sim-nodes instructions fuzz compat $(LONG_PARTS:%=long-%)
+.PHONY: test-long bench bench-clients bench-encryption bench-engines bench-neighbours faults doc-check proto-check sim sim-nodes instructions fuzz compat $(LONG_PARTS:%=long-%)
 
 test-long: ## Run all that .ci/run leaves out, for hours; PARTS="compat fuzz" selects parts (docs/testing.md)
 	$(if $(filter-out $(LONG_PARTS),$(PARTS)),$(error PARTS must be among: $(LONG_PARTS)))
@@ -83,6 +83,9 @@ bench-clients: build ## Compare the CPU time of balsa-client with that of etcd-c
 bench-encryption: ## Measure the CPU time that encryption adds to backups, with the binaries of `make build` or PROFILE=dist
 	@scripts/deps
 	$(WITH_ROCKSDB) scripts/bench-encryption $(dir $(BALSA)) $(ROUNDS) $(SCALE)
+
+bench-neighbours: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark) ## Measure how one user's flood delays another user, in Balsa and etcd
+	$(WITH_ROCKSDB) scripts/bench-neighbours $(dir $(BALSA)) $(TARGET_DIR)/etcd --rounds $(ROUNDS) $(if $(EARLIER),--earlier $(EARLIER))
 
 bench-engines: ## Compare the Raft engine with openraft and d-engine; ARGS="--modes memory" passes flags
 	@scripts/deps engines

@@ -10,6 +10,8 @@ export interface Cluster {
   cluster: string;
   responder: string;
   members: Member[];
+  /** The busiest identities, with the heaviest load first. */
+  clients?: ClientLoad[];
   user?: string;
   is_root?: boolean;
   standby?: Standby;
@@ -58,12 +60,12 @@ export interface Status {
   quota_used_bytes?: string;
   quota_bytes?: string;
   free_disk_bytes?: string;
-  clients?: ClientLoad[];
 }
 
 export interface ClientLoad {
   address: string;
   user?: string;
+  connections?: string;
   requests_per_second?: string;
   received_bytes_per_second?: string;
   sent_bytes_per_second?: string;

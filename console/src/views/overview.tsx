@@ -2,7 +2,7 @@
 
 import { CircleCheck, Inbox, OctagonAlert, TriangleAlert } from "lucide-preact";
 import { fromBase64, label } from "../api/bytes";
-import { cluster, hexId, int, isRoot, nameOf, pollError, responder, toneOf } from "../api/cluster";
+import { cluster, hexId, int, isRoot, pollError, responder, toneOf } from "../api/cluster";
 import { elections, loadTimeline, secondsSince, timeline } from "../api/timeline";
 import { call } from "../api/transport";
 import {
@@ -28,11 +28,12 @@ interface Prefix {
   prefix?: string;
   keys?: string;
   amount?: string;
+  history_bytes?: string;
 }
 
 interface Prefixes {
   space?: { bytes?: string; prefixes?: Prefix[] };
-  writes?: { changes?: string; prefixes?: Prefix[] };
+  writes?: { period_ms?: string; prefixes?: Prefix[] };
 }
 
 const ROWS = 6;
@@ -204,24 +205,34 @@ function TopPrefixes() {
   const load = (signal: AbortSignal) =>
     call<Prefixes>("/balsa/v1/monitor/prefixes", { depth: 2 }, { signal, isLocal: true });
   const query = useQuery(load, [], PREFIXES_POLL_MS);
-  const changes = int(query.data?.writes?.changes);
+  const seconds = int(query.data?.writes?.period_ms) / 1000;
+  const rate = (changes: number) => `${compact(changes / seconds)}/s`;
   return (
     <div class="columns">
-      <Card title="Most space" aside="latest versions">
+      <Card title="Most space" aside="with history">
         <Loaded query={query}>
           {({ space }) =>
             space ? (
-              <Bars prefixes={space.prefixes} format={size} empty="No keys yet" />
+              <Bars
+                prefixes={space.prefixes}
+                format={size}
+                detail={keysAndHistory}
+                empty="No keys yet"
+              />
             ) : (
               <Loading />
             )
           }
         </Loaded>
       </Card>
-      <Card title="Most writes" aside={changes > 0 && `last ${plural(changes, "change")}`}>
+      <Card title="Most writes" aside="last seconds">
         <Loaded query={query}>
           {({ writes }) => (
-            <Bars prefixes={writes?.prefixes} format={count} empty="No recent writes" />
+            <Bars
+              prefixes={seconds ? writes?.prefixes : undefined}
+              format={rate}
+              empty="No recent writes"
+            />
           )}
         </Loaded>
       </Card>
@@ -229,26 +240,34 @@ function TopPrefixes() {
   );
 }
 
+function keysAndHistory({ keys, history_bytes }: Prefix): string {
+  const history = history_bytes ? `, ${size(int(history_bytes))} history` : "";
+  return plural(int(keys), "key") + history;
+}
+
 function Bars({
   prefixes,
   format,
+  detail,
   empty,
 }: {
   prefixes?: Prefix[];
   format: (amount: number) => string;
+  detail?: (prefix: Prefix) => string;
   empty: string;
 }) {
   if (!prefixes) return <Empty icon={Inbox} title={empty} />;
+  const total = (usage: Prefix) => int(usage.amount) + int(usage.history_bytes);
   return (
     <ol class="bars">
-      {prefixes.slice(0, ROWS).map(({ prefix, keys, amount }) => (
-        <li key={prefix}>
-          <a class="key" href={link("keys", { prefix: fromBase64(prefix) })}>
-            {prefix ? label(fromBase64(prefix)) : "(other keys)"}
+      {prefixes.slice(0, ROWS).map((usage) => (
+        <li key={usage.prefix}>
+          <a class="key" href={link("keys", { prefix: fromBase64(usage.prefix) })}>
+            {usage.prefix ? label(fromBase64(usage.prefix)) : "(other keys)"}
           </a>
-          <span class="muted">{plural(int(keys), "key")}</span>
-          <b>{format(int(amount))}</b>
-          <i style={{ width: `${(100 * int(amount)) / int(prefixes[0].amount)}%` }} />
+          <span class="muted">{detail?.(usage)}</span>
+          <b>{format(total(usage))}</b>
+          <i style={{ width: `${(100 * total(usage)) / total(prefixes[0])}%` }} />
         </li>
       ))}
     </ol>
@@ -256,10 +275,7 @@ function Bars({
 }
 
 function Clients() {
-  const clients = cluster.value!.members.flatMap((member) =>
-    (member.status?.clients ?? []).map((client) => ({ member, ...client })),
-  );
-  clients.sort((a, b) => int(b.requests_per_second) - int(a.requests_per_second));
+  const clients = cluster.value!.clients ?? [];
   return (
     <Card title="Busiest clients">
       {clients.length === 0 ? (
@@ -269,8 +285,8 @@ function Clients() {
           name="Clients"
           columns={[
             "Client",
-            "User",
-            "Member",
+            "From",
+            ">Connections",
             ">Requests/s",
             ">Received/s",
             ">Sent/s",
@@ -279,11 +295,11 @@ function Clients() {
         >
           {clients.slice(0, 2 * ROWS).map((client) => (
             <tr>
+              <td>{client.user ?? client.address}</td>
               <td>
                 <code>{client.address}</code>
               </td>
-              <td>{client.user ?? <span class="muted">–</span>}</td>
-              <td>{nameOf(client.member)}</td>
+              <td class="number">{count(int(client.connections))}</td>
               <td class="number">{count(int(client.requests_per_second))}</td>
               <td class="number">{size(int(client.received_bytes_per_second))}</td>
               <td class="number">{size(int(client.sent_bytes_per_second))}</td>

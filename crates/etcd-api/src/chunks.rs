@@ -130,8 +130,8 @@ mod tests {
     use super::*;
 
     fn call() -> Arc<Call> {
-        let accounts = Pools::from_fn(Pool::unlimited).accounts();
-        let connection = Arc::new(ClientRegistry::default()).open(None, accounts, None);
+        let pools = Pools::from_fn(Pool::unlimited);
+        let connection = Arc::new(ClientRegistry::default()).open(None, &pools, None);
         Call::begin(&connection, &http::HeaderMap::new()).unwrap()
     }
 
@@ -180,7 +180,7 @@ mod tests {
     #[test]
     fn the_chunks_that_wait_keep_their_memory() {
         let call = call();
-        let responses = &call.connection.accounts.responses;
+        let responses = &call.accounts().responses;
         let mut chunks = Chunks::default();
         chunks.put_range_response(RangeResponse { kvs: kvs(), ..RangeResponse::default() });
         call.hold(responses.try_acquire(100).unwrap());

@@ -145,7 +145,7 @@ pub use version::{API_VERSION, BALSA_VERSION};
 // The crates whose types appear in this crate's signatures.
 pub use {balsa_kv_service as kv_service, balsa_raft_net as raft_net};
 
-/// How often to call [`Metrics::upkeep`].
+/// How often to call [`Metrics::sample`].
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 /// The limits of the memory pool for the metrics port, in bytes. Each connection has a guaranteed
 /// quota in this pool, so other clients cannot crowd out a health probe.
@@ -454,10 +454,9 @@ async fn follow_node(backend: Backend, ready: watch::Sender<bool>, health: Healt
 async fn run_metrics_upkeep(metrics: Arc<Metrics>, backend: Backend) {
     loop {
         tokio::time::sleep(METRICS_UPKEEP_INTERVAL).await;
-        // Use a blocking thread, because the upkeep takes longer with more clients and must not
-        // delay any connection.
+        // Use a blocking thread, so that sampling never delays a request.
         let metrics = Arc::clone(&metrics);
         let backend = backend.clone();
-        let _ = tokio::task::spawn_blocking(move || metrics.upkeep(&backend)).await;
+        let _ = tokio::task::spawn_blocking(move || metrics.sample(&backend)).await;
     }
 }

@@ -167,9 +167,7 @@ pub(crate) fn console_router(mode: balsa_console::Mode, has_gateway: bool) -> Ro
                 return failure(StatusCode::NOT_FOUND, text);
             }
             let response = balsa_console::respond(&method, uri.path(), mode);
-            call.hold(
-                call.connection.accounts.responses.acquire(response.body().len() as u64).await,
-            );
+            call.hold(call.accounts().responses.acquire(response.body().len() as u64).await);
             response.map(Body::from)
         });
 
@@ -279,7 +277,7 @@ async fn metrics(
         return not_allowed();
     }
     let bytes = pages.rendered_bytes.load(Ordering::Relaxed);
-    call.hold(call.connection.accounts.responses.acquire(bytes).await);
+    call.hold(call.accounts().responses.acquire(bytes).await);
     page(StatusCode::OK, PROMETHEUS, pages.render().await)
 }
 

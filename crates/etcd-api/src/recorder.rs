@@ -35,13 +35,14 @@ pub(crate) fn start(backend: Backend, metrics: Arc<Metrics>) -> impl Future<Outp
 
     // Run two separate loops, so that an unresponsive member cannot delay the sampling.
     async move {
-        tokio::join!(sample_load(&metrics), follow_cluster(&backend, metrics.timeline()));
+        tokio::join!(sample_load(&backend, &metrics), follow_cluster(&backend, metrics.timeline()));
     }
 }
 
-async fn sample_load(metrics: &Metrics) {
+async fn sample_load(backend: &Backend, metrics: &Metrics) {
     let mut previous = Counters::default();
     loop {
+        metrics.sample_rates(backend.revision());
         metrics.timeline().sample_due().await;
         let current = Counters::from(metrics);
         metrics.timeline().record_load(current.load_since(&previous));

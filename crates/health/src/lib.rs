@@ -1,4 +1,5 @@
-//! The verdict on a cluster's health, which `kvctl status`, `kvctl top` and the web console show.
+//! The verdict on a cluster's health and the ranking of its clients, which `kvctl status`,
+//! `kvctl top` and the web console show.
 //!
 //! ```
 //! use balsa_proto::balsa::monitor::v1::{Member, MembersResponse};
@@ -11,6 +12,7 @@
 //! assert!(!verdict.can_serve);
 //! ```
 
+mod clients;
 mod cluster;
 mod member;
 mod size;
@@ -19,6 +21,7 @@ use balsa_proto::balsa::monitor::v1::diagnosis::Cause;
 use balsa_proto::balsa::monitor::v1::member_status::Role;
 use balsa_proto::balsa::monitor::v1::{Member, MemberStatus, MembersResponse, Problem, Verdict};
 
+pub use clients::busiest_clients;
 use cluster::Voters;
 pub use size::format_size;
 

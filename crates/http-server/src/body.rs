@@ -5,6 +5,7 @@ use std::future::poll_fn;
 use std::iter::successors;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::Duration;
 
@@ -30,6 +31,9 @@ pub struct BodyReader {
     body: Fuse<BodyDataStream>,
     timeout: Duration,
     received: u64,
+    /// Whether the body comes from the client. A further reader of the same call reads a conversion
+    /// of that body, which is no traffic.
+    is_original: bool,
     /// The deadline and the stall detector for the current message. Both start when the reader
     /// first has to wait for that message.
     limits: Option<(Pin<Box<Sleep>>, StallDetector)>,
@@ -42,6 +46,7 @@ impl BodyReader {
     /// Creates a reader. `timeout` is how long the client may take to send one message.
     pub fn new(body: Body, call: Arc<Call>, timeout: Duration) -> BodyReader {
         BodyReader {
+            is_original: !call.has_reader.swap(true, Ordering::Relaxed),
             call,
             body: body.into_data_stream().fuse(),
             timeout,
@@ -86,10 +91,14 @@ impl BodyReader {
     /// If the client is too slow, or the body has failed.
     pub async fn next(&mut self, has_begun: bool) -> Result<Option<Bytes>, CallError> {
         poll_fn(|context| {
-            let BodyReader { call, body, timeout, received, limits, .. } = self;
+            let BodyReader { call, body, timeout, received, is_original, limits, .. } = self;
             if let Poll::Ready(data) = body.poll_next_unpin(context) {
                 let data = data.transpose().map_err(body_error)?;
-                *received += data.as_ref().map_or(0, Bytes::len) as u64;
+                let bytes = data.as_ref().map_or(0, Bytes::len) as u64;
+                *received += bytes;
+                if *is_original {
+                    call.client().traffic.received_bytes.add(bytes);
+                }
                 return Poll::Ready(Ok(data));
             }
 
@@ -128,8 +137,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_body_fails_with_the_error_of_its_connection() {
-        let accounts = crate::test_pools().accounts();
-        let connection = Arc::new(ClientRegistry::default()).open(None, accounts, None);
+        let pools = crate::test_pools();
+        let connection = Arc::new(ClientRegistry::default()).open(None, &pools, None);
         let call = Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call");
 
         let body = Body::from_stream(stream::iter([Err::<Bytes, _>(CallError::TooMuchBuffered)]));

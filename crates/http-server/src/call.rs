@@ -18,11 +18,11 @@
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::task::Context;
 use std::time::{Duration, Instant};
 
-use balsa_memory_budget::{Permit, SMALL_BYTES};
+use balsa_memory_budget::{Accounts, Permit, SMALL_BYTES};
 use balsa_panics::lock;
 use bytes::{Buf, Bytes};
 use futures_util::task::AtomicWaker;
@@ -30,7 +30,7 @@ use http::{Extensions, HeaderMap, Uri};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::{Sleep, sleep};
 
-use crate::clients::{AtomicCount, ClientConnection};
+use crate::clients::{AtomicCount, Client, ClientConnection};
 use crate::quote::MAX_QUOTED_BYTES;
 
 /// The memory that every call reserves in addition to its headers, in bytes. It covers the call's
@@ -149,6 +149,11 @@ pub trait CallObserver: std::fmt::Debug + Send + Sync {
 pub struct Call {
     /// The connection on which the call arrived.
     pub connection: Arc<ClientConnection>,
+    /// The client that the call acts for, from the moment that this is first needed.
+    client: OnceLock<Arc<Client>>,
+    /// The client of the connection's previous call. It pays for the memory that the call needs
+    /// before its user is known.
+    presumed: Arc<Client>,
     /// How many bytes of the request the connection may buffer before the service reads them.
     pub max_buffered: AtomicUsize,
     /// The bytes of the response that have been written to the socket.
@@ -161,6 +166,8 @@ pub struct Call {
     is_json: AtomicBool,
     has_parts: AtomicBool,
     is_expensive: AtomicBool,
+    /// Whether a [`BodyReader`](crate::BodyReader) has been created for the request.
+    pub(crate) has_reader: AtomicBool,
     start: Instant,
     state: Mutex<CallState>,
 }
@@ -176,6 +183,8 @@ struct CallState {
     open_request: Option<Uri>,
     /// The path of the gRPC method and the time that the call took, once the response is ready.
     served: Option<(Uri, Duration)>,
+    /// Whether the call has been added to its client's requests.
+    is_counted: bool,
     summary: CallSummary,
 }
 
@@ -183,12 +192,13 @@ impl Call {
     /// Starts a call whose request headers have arrived. Returns `None` if there is no memory for
     /// it.
     pub fn begin(connection: &Arc<ClientConnection>, headers: &HeaderMap) -> Option<Arc<Call>> {
-        connection.requests.add(1);
+        let presumed = connection.latest_client();
 
         let header_bytes =
             headers.iter().map(|(name, value)| 128 + name.as_str().len() + value.len());
         let bytes = CALL_BYTES + header_bytes.sum::<usize>() as u64;
-        let Some(overhead) = connection.accounts.calls.try_acquire(bytes) else {
+        let Some(overhead) = presumed.accounts.calls.try_acquire(bytes) else {
+            presumed.traffic.requests.add(1);
             connection.clients.rejected.add(1);
             return None;
         };
@@ -198,6 +208,8 @@ impl Call {
 
         Some(Arc::new(Call {
             connection: Arc::clone(connection),
+            client: OnceLock::new(),
+            presumed,
             max_buffered: usize::MAX.into(),
             sent: AtomicCount::default(),
             unsent: AtomicCount::default(),
@@ -206,6 +218,7 @@ impl Call {
             is_json: AtomicBool::new(false),
             has_parts: AtomicBool::new(false),
             is_expensive: AtomicBool::new(false),
+            has_reader: AtomicBool::new(false),
             start: Instant::now(),
             state: Mutex::new(CallState { overhead, ..CallState::default() }),
         }))
@@ -256,11 +269,27 @@ impl Call {
         self.is_expensive.load(Ordering::Relaxed)
     }
 
-    /// Records the name of the caller.
+    /// Records the name of the caller. Call this before the request is read, or the call acts for
+    /// the connection's certificate or address.
     pub fn set_user(&self, user: &str) {
         user.clone_into(&mut self.state().summary.user);
-        user.clone_into(&mut lock(&self.connection.user));
+        self.client.get_or_init(|| self.connection.client(user));
         self.connection.has_had_user.fetch_or(!user.is_empty(), Ordering::Relaxed);
+    }
+
+    /// The client that the call acts for.
+    pub fn client(&self) -> &Client {
+        self.client.get_or_init(|| self.connection.client(""))
+    }
+
+    /// The accounts of [that client](Call::client).
+    pub fn accounts(&self) -> &Arc<Accounts> {
+        &self.client().accounts
+    }
+
+    /// The accounts for work that may come before [`Call::set_user`].
+    pub fn presumed_accounts(&self) -> &Accounts {
+        &self.client.get().unwrap_or(&self.presumed).accounts
     }
 
     /// Updates the summary that is logged if the call turns out to be slow.
@@ -287,7 +316,7 @@ impl Call {
             return Ok(());
         }
         let mut state = self.state();
-        state.request = self.connection.accounts.calls.empty_permit();
+        state.request = self.presumed_accounts().calls.empty_permit();
         let bytes = state.overhead.amount() + LONG_LIVED_BYTES - CALL_BYTES;
         if state.overhead.try_resize(bytes) { Ok(()) } else { Err(self.reject()) }
     }
@@ -314,7 +343,7 @@ impl Call {
     ///
     /// If the `calls` pool has no room.
     pub async fn reserve_request(&self, bytes: u64) -> Result<(), CallError> {
-        let accounts = &self.connection.accounts;
+        let accounts = self.accounts();
 
         let _parked = {
             let request = &mut self.state().request;
@@ -354,7 +383,7 @@ impl Call {
     /// The errors of [`Call::reserve_request`], and [`CallError::NeverFits`] if `extra` exceeds the
     /// whole `requests` pool.
     pub async fn reserve_decoded(&self, bytes: u64, extra: u64) -> Result<(), CallError> {
-        if extra > SMALL_BYTES && extra > self.connection.accounts.requests.largest() {
+        if extra > SMALL_BYTES && extra > self.accounts().requests.largest() {
             return Err(CallError::NeverFits);
         }
         self.reserve_request(bytes + extra).await
@@ -363,13 +392,16 @@ impl Call {
     /// Whether this call holds memory in the `requests` pool that another request is waiting for.
     pub(crate) fn blocks_a_request(&self) -> bool {
         let holds_some = !self.is_long_lived() && self.state().request.amount() > 0;
-        holds_some && self.connection.accounts.requests.blocks_a_request()
+        holds_some && self.accounts().requests.blocks_a_request()
     }
 
     /// Records that the response headers are ready. Unless the call is long-lived, this releases
     /// the memory of the request.
     pub fn end_request(&self) {
         let mut state = self.state();
+        if !std::mem::replace(&mut state.is_counted, true) {
+            self.client().traffic.requests.add(1);
+        }
         if let Some(method) = state.open_request.take() {
             self.connection.clients.open_requests.subtract(1);
             state.served = Some((method, self.start.elapsed()));
@@ -424,7 +456,7 @@ impl Call {
             }
             _ if bytes <= covered => {}
             _ => {
-                let mut rest = self.connection.accounts.responses.empty_permit();
+                let mut rest = self.accounts().responses.empty_permit();
                 if !rest.force_resize(bytes - covered) && covered == 0 && !self.is_long_lived() {
                     self.connection.clients.rejected.add(1);
                     return None;
@@ -434,6 +466,7 @@ impl Call {
         }
 
         self.unsent.add(bytes);
+        self.client().traffic.sent_bytes.add(bytes);
         self.connection.clients.unsent_bytes.add(bytes);
         Some(Chunk { data, bytes, call: Arc::clone(self), _permits: permits })
     }

@@ -1,22 +1,23 @@
-//! Tracks the connected clients: the memory that each connection holds, and the load that it
-//! causes.
+//! Tracks the connected clients: who they are, and the memory that they hold.
+//!
+//! A call acts for an *identity*: its user, else the name in its connection's certificate, else its
+//! address. A connection has one [`Client`] for each identity that uses it. That is usually one or
+//! two, but a proxy sends the calls of many users over one connection.
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
-use std::time::Instant;
 
-use balsa_memory_budget::Accounts;
+use balsa_memory_budget::{Accounts, ClientIdentity, Pools};
 use balsa_panics::lock;
 use tokio_util::sync::CancellationToken;
 
 use crate::call::CallObserver;
+use crate::load::{LoadTable, Traffic};
 
-/// How many clients [`ClientRegistry::busiest`] selects for each measure of load, such as requests
-/// or memory.
-const BUSIEST: usize = 5;
+/// A connection forgets the users without an open call once it has had this many.
+const REMEMBERED_USERS: usize = 8;
 
 /// All clients of a node.
 #[derive(Debug, Default)]
@@ -35,7 +36,10 @@ pub struct ClientRegistry {
     pub large_windows: AtomicCount,
     /// The bytes of responses that are not written to their sockets yet.
     pub unsent_bytes: AtomicCount,
-    table: Mutex<LoadTable>,
+    /// The [number](ClientConnection::number) of the latest connection.
+    last_number: AtomicU64,
+    open: Mutex<BTreeMap<u64, Weak<ClientConnection>>>,
+    pub(crate) load: Mutex<LoadTable>,
 }
 
 /// A statistic that any thread may change.
@@ -65,16 +69,17 @@ impl AtomicCount {
 pub struct ClientConnection {
     /// The client's address, or `None` for a Unix socket.
     pub address: Option<SocketAddr>,
-    /// The connection's accounts in the pools of the memory budget.
-    pub accounts: Arc<Accounts>,
+    pools: Pools,
+    /// The client that the address identifies. It pays for the connection's buffers.
+    pub(crate) by_address: Arc<Client>,
+    /// The clients that have a name, ordered by their latest call.
+    users: Mutex<Vec<Arc<Client>>>,
     /// The registry that the connection belongs to.
     pub clients: Arc<ClientRegistry>,
     pub(crate) observer: Option<Arc<dyn CallObserver>>,
     /// The common name in the client's certificate, if any. The cell is filled after the TLS
     /// handshake, and stays empty on a plaintext connection.
     pub(crate) tls: OnceLock<Option<Arc<str>>>,
-    /// The user of the connection's latest call.
-    pub(crate) user: Mutex<String>,
     /// Whether any call on this connection came from an authenticated user.
     pub(crate) has_had_user: AtomicBool,
     /// Whether the connection speaks HTTP/1, or has been upgraded to a WebSocket.
@@ -85,167 +90,74 @@ pub struct ClientConnection {
     pub(crate) last_used: Mutex<tokio::time::Instant>,
     /// Cancelled when the connection must close to make room for other connections.
     pub evicted: CancellationToken,
-    pub(crate) requests: AtomicCount,
     /// The bytes received from the client, excluding the overhead of TLS.
     pub(crate) received: AtomicCount,
     pub(crate) sent: AtomicCount,
-    /// The number of watches, or other subscriptions, that the service keeps for this connection.
-    pub watches: AtomicCount,
     /// An id that is unique among the connections of a node.
     pub(crate) number: u64,
 }
 
-/// Three counts: requests, bytes received, and bytes sent.
-type Totals = [u64; 3];
-
+/// One identity's use of one connection.
 #[derive(Debug)]
-struct LoadTable {
-    last_number: u64,
-    /// The times of the last two calls of [`ClientRegistry::sample`], oldest first. Rates are
-    /// measured from the older time to the present.
-    sampled_at: [Instant; 2],
-    /// The open connections, by their id. Each entry includes the connection's totals at both times
-    /// in `sampled_at`.
-    open: BTreeMap<u64, (Weak<ClientConnection>, [Totals; 2])>,
-    /// The load caused by closed connections, summed per IP address. Each entry has the name of the
-    /// most recent user, and one sum for the load since each time in `sampled_at`.
-    closed: BTreeMap<Option<IpAddr>, (String, [Totals; 2])>,
-}
-
-/// The load of one open connection, or the combined load of one host's recently closed connections.
-#[derive(Clone, Debug, Default, PartialEq)]
-pub struct ClientLoad {
-    /// The client's address: `HOST:PORT` for an open connection, `HOST` for closed connections, or
-    /// `unix` for a Unix socket.
-    pub address: String,
-    /// The user of the client's latest call.
-    pub user: String,
-    /// Three rates per second: requests, bytes received, and bytes sent. They are averaged over the
-    /// last 5 to 10 seconds.
-    pub rates: [u64; 3],
-    /// The number of the client's watches, or other subscriptions.
-    pub watches: u64,
-    /// How many bytes of the memory budget the client holds.
-    pub memory_bytes: u64,
-}
-
-impl Default for LoadTable {
-    fn default() -> LoadTable {
-        let sampled_at = [Instant::now(); 2];
-        LoadTable { last_number: 0, sampled_at, open: BTreeMap::new(), closed: BTreeMap::new() }
-    }
+pub struct Client {
+    /// The client's accounts in the pools of the memory budget.
+    pub accounts: Arc<Accounts>,
+    /// The number of watches, or other subscriptions, that the service keeps for this client.
+    pub watches: AtomicCount,
+    pub(crate) identity: ClientIdentity,
+    /// The counters that all connections of the identity share.
+    pub(crate) traffic: Arc<Traffic>,
 }
 
 impl ClientRegistry {
-    /// Adds a connection.
+    /// Adds a connection, which takes its memory from `pools`.
     pub fn open(
         self: &Arc<ClientRegistry>,
         address: Option<SocketAddr>,
-        accounts: Accounts,
+        pools: &Pools,
         observer: Option<Arc<dyn CallObserver>>,
     ) -> Arc<ClientConnection> {
-        let mut table = lock(&self.table);
-        table.last_number += 1;
-        let number = table.last_number;
+        let identity = match address {
+            Some(address) => ClientIdentity::Address(address.ip().to_canonical()),
+            None => ClientIdentity::UnixSocket,
+        };
+        let number = self.last_number.fetch_add(1, Ordering::Relaxed) + 1;
 
-        let clients = Arc::clone(self);
-        let accounts = Arc::new(accounts);
         let connection = Arc::new(ClientConnection {
             address,
-            accounts,
-            clients,
+            pools: pools.clone(),
+            by_address: self.new_client(identity, address, pools),
+            users: Mutex::default(),
+            clients: Arc::clone(self),
             observer,
             tls: OnceLock::new(),
-            user: Mutex::default(),
             has_had_user: AtomicBool::new(false),
             is_http1: AtomicBool::new(false),
             open_calls: AtomicCount::default(),
             last_used: Mutex::new(tokio::time::Instant::now()),
             evicted: CancellationToken::new(),
-            requests: AtomicCount::default(),
             received: AtomicCount::default(),
             sent: AtomicCount::default(),
-            watches: AtomicCount::default(),
             number,
         });
 
-        table.open.insert(number, (Arc::downgrade(&connection), Default::default()));
+        lock(&self.open).insert(number, Arc::downgrade(&connection));
         connection
     }
 
-    /// Samples the counters of all connections, from which their rates are computed. Call it every
-    /// few seconds.
-    pub fn sample(&self) {
-        let connections = self.connections();
-        let mut table = lock(&self.table);
-        table.sampled_at = [table.sampled_at[1], Instant::now()];
-
-        for (connection, _) in &connections {
-            if let Some((_, samples)) = table.open.get_mut(&connection.number) {
-                *samples = [samples[1], connection.totals()];
-            }
-        }
-
-        table.closed.retain(|_, (_, since)| {
-            *since = [since[1], Totals::default()];
-            since[0] != Totals::default()
-        });
+    pub(crate) fn connections(&self) -> Vec<Arc<ClientConnection>> {
+        lock(&self.open).values().filter_map(Weak::upgrade).collect()
     }
 
-    /// Returns the clients with the most requests, traffic, watches or memory, sorted by descending
-    /// request rate.
-    pub fn busiest(&self) -> Vec<ClientLoad> {
-        let connections = self.connections();
-
-        let table = lock(&self.table);
-        let seconds = table.sampled_at[0].elapsed().as_secs_f64();
-        let rates = |totals: Totals| totals.map(|total| (total as f64 / seconds).ceil() as u64);
-
-        let closed = table.closed.iter().map(|(host, (user, [since, _]))| ClientLoad {
-            address: describe(*host),
-            user: user.clone(),
-            rates: rates(*since),
-            ..ClientLoad::default()
-        });
-        let mut all: Vec<ClientLoad> = closed.collect();
-        drop(table);
-
-        all.extend(connections.iter().map(|(connection, earlier)| ClientLoad {
-            address: describe(connection.address),
-            user: lock(&connection.user).clone(),
-            rates: rates(difference(connection.totals(), *earlier)),
-            watches: connection.watches.get(),
-            memory_bytes:
-                connection.accounts.memory().iter().map(|(_, account)| account.held()).sum(),
-        }));
-
-        let measures: [fn(&ClientLoad) -> u64; 4] = [
-            |load| load.rates[0],
-            |load| load.rates[1] + load.rates[2],
-            |load| load.watches,
-            |load| load.memory_bytes,
-        ];
-
-        let mut busiest = Vec::new();
-        for measure in measures {
-            all.sort_by_key(|load| Reverse(measure(load)));
-            let count = all.iter().take(BUSIEST).take_while(|load| measure(load) > 0).count();
-            busiest.extend(all.drain(..count));
-        }
-        busiest.sort_by_key(|load| Reverse(load.rates));
-        busiest
-    }
-
-    /// Returns the open connections. Each comes with its counters from the older of the last two
-    /// samples, which are the baseline for computing its rates.
-    ///
-    /// Dropping the last reference to a connection locks the table. To avoid a deadlock, the caller
-    /// must not drop the result while it holds that lock.
-    fn connections(&self) -> Vec<(Arc<ClientConnection>, Totals)> {
-        let table = lock(&self.table);
-        let open = table.open.values();
-        open.filter_map(|(connection, [earlier, _])| Some((connection.upgrade()?, *earlier)))
-            .collect()
+    fn new_client(
+        &self,
+        identity: ClientIdentity,
+        address: Option<SocketAddr>,
+        pools: &Pools,
+    ) -> Arc<Client> {
+        let accounts = Arc::new(pools.accounts_of(&identity));
+        let traffic = lock(&self.load).traffic_of(&identity, address);
+        Arc::new(Client { accounts, watches: AtomicCount::default(), identity, traffic })
     }
 }
 
@@ -261,28 +173,49 @@ impl ClientConnection {
         self.tls.get()?.as_ref()
     }
 
-    fn totals(&self) -> Totals {
-        [self.requests.get(), self.received.get(), self.sent.get()]
+    /// The client for the calls of a user. An empty name stands for calls without a user.
+    pub(crate) fn client(&self, user: &str) -> Arc<Client> {
+        let name = if user.is_empty() { self.common_name().map(AsRef::as_ref) } else { Some(user) };
+        let Some(name) = name else { return Arc::clone(&self.by_address) };
+
+        let mut users = lock(&self.users);
+        let has_name = |client: &Arc<Client>| matches!(&client.identity, ClientIdentity::User(own) if **own == *name);
+        let client = match users.iter().rposition(has_name) {
+            Some(position) => users.remove(position),
+            None => {
+                if users.len() >= REMEMBERED_USERS {
+                    users.retain(|client| Arc::strong_count(client) > 1);
+                }
+                let identity = ClientIdentity::User(name.into());
+                self.clients.new_client(identity, self.address, &self.pools)
+            }
+        };
+        users.push(Arc::clone(&client));
+        client
+    }
+
+    /// The client that the next call most likely belongs to.
+    pub(crate) fn latest_client(&self) -> Arc<Client> {
+        Arc::clone(lock(&self.users).last().unwrap_or(&self.by_address))
+    }
+
+    /// All clients that use the connection, beginning with [`ClientConnection::by_address`].
+    pub(crate) fn all_clients(&self) -> Vec<Arc<Client>> {
+        let mut clients = vec![Arc::clone(&self.by_address)];
+        clients.extend_from_slice(&lock(&self.users));
+        clients
+    }
+
+    /// Whether the connection's unsent responses hold memory that a waiting request may need.
+    pub(crate) fn blocks_a_response(&self) -> bool {
+        self.all_clients().iter().any(|client| client.accounts.responses.blocks_a_request())
     }
 }
 
 impl Drop for ClientConnection {
     fn drop(&mut self) {
-        let mut table = lock(&self.clients.table);
-        let Some((_, samples)) = table.open.remove(&self.number) else { return };
-        let (user, since) =
-            table.closed.entry(self.address.map(|address| address.ip())).or_default();
-        *user = std::mem::take(&mut lock(&self.user));
-        for (sums, sample) in since.iter_mut().zip(samples) {
-            sums.iter_mut()
-                .zip(difference(self.totals(), sample))
-                .for_each(|(sum, more)| *sum += more);
-        }
+        lock(&self.clients.open).remove(&self.number);
     }
-}
-
-fn difference(now: Totals, earlier: Totals) -> Totals {
-    std::array::from_fn(|kind| now[kind] - earlier[kind])
 }
 
 /// Formats a client's address. A Unix socket has no address, and is shown as `unix`.
@@ -292,30 +225,29 @@ pub fn describe(address: Option<impl ToString>) -> String {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
 
     #[test]
-    fn the_busiest_clients_of_each_kind_are_listed_even_if_they_have_left() {
+    fn a_call_acts_for_its_user_or_its_certificate_or_its_address() {
         let clients = Arc::new(ClientRegistry::default());
-        let pools = crate::test_pools();
-        let open = |port| {
-            let address = SocketAddr::from(([10, 0, 0, 1], port));
-            clients.open(Some(address), pools.accounts(), None)
-        };
-        let connections: Vec<_> = (1..=20).map(open).collect();
-        connections
-            .iter()
-            .zip(1..)
-            .for_each(|(connection, number)| connection.requests.add(1000 * number));
-        connections[0].watches.add(1);
-        (0..100).for_each(|_| open(99).requests.add(1000));
-        let listed = || -> Vec<String> {
-            clients.busiest().into_iter().map(|client| client.address).collect()
-        };
-        let ports = ["", ":20", ":19", ":18", ":17", ":1"];
-        assert_eq!(listed(), ports.map(|port| format!("10.0.0.1{port}")));
-        (0..2).for_each(|_| clients.sample());
-        assert_eq!(listed(), ["10.0.0.1:1"], "only the watch is left");
+        let mapped = "[::ffff:10.0.0.1]:4000".parse().expect("an address");
+        let connection = clients.open(Some(mapped), &crate::test_pools(), None);
+        let identity = |user| connection.client(user).identity.clone();
+
+        assert_eq!(identity(""), ClientIdentity::Address([10, 0, 0, 1].into()));
+        connection.tls.get_or_init(|| Some("proxy".into()));
+        assert_eq!(identity(""), ClientIdentity::User("proxy".into()));
+        assert_eq!(identity("ann"), ClientIdentity::User("ann".into()));
+    }
+
+    #[test]
+    fn a_connection_keeps_only_the_users_that_are_busy_or_recent() {
+        let clients = Arc::new(ClientRegistry::default());
+        let connection = clients.open(None, &crate::test_pools(), None);
+        let busy = connection.client("busy");
+        (0..1000).for_each(|number| drop(connection.client(&number.to_string())));
+
+        assert!(connection.all_clients().len() <= REMEMBERED_USERS + 1);
+        assert!(Arc::ptr_eq(&busy, &connection.client("busy")));
     }
 }

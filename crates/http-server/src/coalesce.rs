@@ -279,8 +279,8 @@ mod tests {
 
     #[tokio::test]
     async fn a_blocked_write_does_not_wake_its_own_task() {
-        let accounts = crate::test_pools().accounts();
-        let connection = Arc::new(ClientRegistry::default()).open(None, accounts, None);
+        let pools = crate::test_pools();
+        let connection = Arc::new(ClientRegistry::default()).open(None, &pools, None);
         let (mut client, server) = duplex(100);
         client.write_all(&[0; 100]).await.expect("there is room");
         let mut stream = CoalescingStream::new(Socket::new(server, connection), no_memory());

@@ -67,8 +67,10 @@ pub(crate) async fn serve<S: HttpService>(
     endpoint: Endpoint<S>,
 ) -> Result<(), BoxError> {
     let credit = socket.credit();
-    let output =
-        CoalescingStream::new(socket, endpoint.connection.accounts.responses.empty_permit());
+    let output = CoalescingStream::new(
+        socket,
+        endpoint.connection.by_address.accounts.responses.empty_permit(),
+    );
 
     // One connection can use at most half of the pool for calls. Announce a stream limit that fits
     // in that half, so that the client queues further calls instead of having them rejected.
@@ -99,7 +101,7 @@ pub(crate) async fn serve<S: HttpService>(
 
     let mut window =
         WindowController::new(&endpoint.connection.clients, pool, handler.settings.message_bytes);
-    let mut slots = endpoint.connection.accounts.calls.empty_permit();
+    let mut slots = endpoint.connection.by_address.accounts.calls.empty_permit();
     let pings = connection.ping_pong().expect("the pings of a new connection are not taken");
     let mut silent = pin!(until_silent(pings, &endpoint.connection, &handler.settings));
 
@@ -328,7 +330,7 @@ async fn until_written(stream: &mut SendStream<Chunk>, call: &Call) -> Option<()
             return Poll::Ready(Some(()));
         }
 
-        let others_wait = || connection.accounts.responses.blocks_a_request();
+        let others_wait = || connection.blocks_a_response();
         if stall.poll(context, [call.sent.get(), connection.sent.get()], others_wait) {
             connection.clients.stalled.add(1);
             return Poll::Ready(None);
@@ -478,7 +480,7 @@ impl BodyQueue {
                 let bytes = self.data.capacity() as u64;
 
                 if bytes > SMALL_BYTES && self.memory.amount() == 0 {
-                    self.memory = call.connection.accounts.calls.empty_permit();
+                    self.memory = call.presumed_accounts().calls.empty_permit();
                 }
 
                 if self.data.len() > call.max_buffered.load(Ordering::Relaxed) {

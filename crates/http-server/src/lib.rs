@@ -63,7 +63,8 @@
 //! | `bdp` | a Go client would ping after each response, and its window would stay too small under load |
 //! | `coalesce` | each response would take its own system call |
 //! | [`offload`] | one expensive request would delay all connections of its thread |
-//! | `clients` | an operator could not tell which client causes the load |
+//! | `clients` | a client would get more memory and turns by opening more connections |
+//! | `load` | an operator could not tell which client causes the load |
 
 mod authority;
 mod bdp;
@@ -73,6 +74,7 @@ mod clients;
 mod coalesce;
 mod frames;
 mod http2;
+mod load;
 pub mod offload;
 pub mod quote;
 mod server;
@@ -84,8 +86,9 @@ pub use body::BodyReader;
 pub use call::{
     BLOCKING_BYTES, Call, CallError, CallObserver, CallSummary, Chunk, convert, encode_protobuf,
 };
-pub use clients::{AtomicCount, ClientConnection, ClientLoad, ClientRegistry, describe};
+pub use clients::{AtomicCount, Client, ClientConnection, ClientRegistry, describe};
 pub use http2::TURN_STREAMS;
+pub use load::ClientLoad;
 pub use server::{ConnectionConfig, ConnectionHandler, HttpService, Port, is_grpc};
 pub use table::ConnectionTable;
 

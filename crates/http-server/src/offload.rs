@@ -2,7 +2,7 @@
 //!
 //! The connection threads also serve urgent requests, so no task may occupy them for long. Work
 //! runs on a blocking thread instead if it is large, or if a few received bytes cause a lot of it.
-//! The pool `conversions` shares the blocking threads fairly between connections.
+//! The pool `conversions` shares the blocking threads fairly between clients.
 //!
 //! - [`run`] offloads one function, such as decompressing or parsing a message.
 //! - [`drive`] offloads the rest of a call. This is for large requests, which are expensive at
@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::call::{Call, CallError};
 
-/// Waits until a blocking thread is available to the call's connection, and runs `work` on it.
+/// Waits until a blocking thread is available to the call's client, and runs `work` on it.
 /// Dropping the future cancels the work unless it has already started.
 ///
 /// # Errors
@@ -34,7 +34,7 @@ pub async fn run<T: Send + 'static>(
     // Wait for the thread's permit in a separate task. The caller may not be polled for a long
     // time, for example if it is a stream whose client does not read. If the caller itself were
     // granted the permit, nobody else could use the thread during that time.
-    let turn = call.connection.accounts.conversions.acquire(1);
+    let turn = call.presumed_accounts().conversions.acquire(1);
     let task = tokio::spawn(async move {
         let thread = turn.await;
         let work = move || {
@@ -170,7 +170,7 @@ mod tests {
 
     fn new_call() -> (Pools, Arc<Call>) {
         let pools = crate::test_pools();
-        let connection = Arc::new(ClientRegistry::default()).open(None, pools.accounts(), None);
+        let connection = Arc::new(ClientRegistry::default()).open(None, &pools, None);
         (pools, Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call"))
     }
 

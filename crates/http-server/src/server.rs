@@ -230,9 +230,8 @@ impl<S: HttpService> ConnectionHandler<S> {
 
     /// Waits for room in the table, performs the TLS handshake, and serves the connection.
     async fn accept(self, incoming: listener::Incoming, entry: BacklogEntry) {
-        let accounts = self.port.pools.accounts();
         let observer = self.settings.observer.clone();
-        let connection = self.port.clients.open(incoming.address(), accounts, observer);
+        let connection = self.port.clients.open(incoming.address(), &self.port.pools, observer);
 
         let admission = self.port.table.admit(connection, incoming.may_use_tls());
         let Some(slot) = Box::pin(entry.wait_for(admission)).await.map(Arc::new) else { return };

@@ -92,7 +92,7 @@ impl<S: AsyncRead + Unpin> Socket<S> {
     pub(crate) fn new(inner: S, connection: Arc<ClientConnection>) -> Socket<S> {
         Socket {
             inner,
-            memory: connection.accounts.calls.empty_permit(),
+            memory: connection.by_address.accounts.calls.empty_permit(),
             connection,
             unread: BytesMut::new(),
             scanned: 0,
@@ -268,7 +268,7 @@ impl<S> Socket<S> {
         }
 
         let connection = &self.connection;
-        let others_wait = || connection.accounts.responses.blocks_a_request();
+        let others_wait = || connection.blocks_a_response();
         if self.is_blocked && self.stall.poll(context, [connection.sent.get(); 2], others_wait) {
             connection.clients.stalled.add(1);
             return Poll::Ready(Err(io::Error::other("the client does not read its responses")));
@@ -391,7 +391,7 @@ mod tests {
     fn connect(pools: &Pools, capacity: usize) -> (DuplexStream, Socket<DuplexStream>) {
         let (client, server) = duplex(capacity);
         let clients = Arc::new(ClientRegistry::default());
-        let connection = clients.open(None, pools.accounts(), None);
+        let connection = clients.open(None, pools, None);
         (client, Socket::new(server, connection))
     }
 

@@ -384,7 +384,12 @@ impl EvictionClass {
         } else if requires_user && !connection.has_had_user.load(Ordering::Relaxed) {
             Some(EvictionClass::Anonymous)
         } else if connection.is_http1.load(Ordering::Relaxed)
-            && connection.accounts.calls.held() > BULKY_BYTES
+            && connection
+                .all_clients()
+                .iter()
+                .map(|client| client.accounts.calls.held())
+                .sum::<u64>()
+                > BULKY_BYTES
             && lock(&connection.last_used).elapsed() >= GRACE_PERIOD
         {
             Some(EvictionClass::Bulky)
@@ -476,8 +481,8 @@ mod tests {
         /// Opens a connection from 10.0.0.`host`, which stays until it is evicted.
         async fn connect(&self, host: u8) -> Arc<ClientConnection> {
             let address = Some(([10, 0, 0, host], 1).into());
-            let accounts = crate::test_pools().accounts();
-            let connection = self.clients.open(address, accounts, None);
+            let pools = crate::test_pools();
+            let connection = self.clients.open(address, &pools, None);
             let slot = self.table.admit(Arc::clone(&connection), false).await;
             tokio::spawn(async move {
                 slot.connection.evicted.cancelled().await;
@@ -567,8 +572,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_large_handshake_is_charged_and_leaves_room_for_calls() {
         let port = Port::new(usize::MAX, false);
-        let accounts = crate::test_pools().accounts();
-        let connection = port.clients.open(None, accounts, None);
+        let pools = crate::test_pools();
+        let connection = port.clients.open(None, &pools, None);
         let slot = port.table.admit(connection, true).await;
 
         assert!(slot.reserve_handshake(USUAL_HANDSHAKE_BYTES));
@@ -590,9 +595,8 @@ mod tests {
         for call in [&small, &bulky] {
             call.connection.is_http1.store(true, Ordering::Relaxed);
         }
-        let _buffers = [&bulky, &grpc].map(|call| {
-            call.connection.accounts.calls.try_acquire(BULKY_BYTES).expect("the pool has room")
-        });
+        let _buffers = [&bulky, &grpc]
+            .map(|call| call.accounts().calls.try_acquire(BULKY_BYTES).expect("the pool has room"));
 
         let _new = timeout(MINUTE, port.connect_busy(2)).await.expect("a connection is evicted");
         assert!(bulky.connection.evicted.is_cancelled());

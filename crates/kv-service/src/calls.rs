@@ -6,6 +6,7 @@
 //! | `Hash` | all other members | detects corruption |
 //! | `Status` | all other members | lets a monitor see the whole cluster through one member |
 //! | `Timeline` | all other members | shares the recent load and events, so that they outlive a member |
+//! | `Writers` | all other voters | lets a flooded member learn that it delays the clients of others |
 //! | `Transfer` | the leader | lets an operator move the leadership through any member |
 //!
 //! They travel over the peer port as [application calls](ApplicationCall), which the transport does
@@ -14,16 +15,20 @@
 use std::time::Duration;
 
 use balsa_kv_statemachine::LeaseId;
+use balsa_memory_budget::ClientIdentity;
 use balsa_proto::balsa::kv::v1 as wire;
 use balsa_raft_core::{Index, NodeId};
 use balsa_raft_net::{ApplicationCall, HandshakeError, Lineage, Peer, PeerClient, PeerError};
 use bytes::Bytes;
 use prost::Message;
 
+use crate::pacer::REPORTED_WRITERS;
+
 const LEASES: &str = "Leases";
 const HASH: &str = "Hash";
 const STATUS: &str = "Status";
 const TIMELINE: &str = "Timeline";
+const WRITERS: &str = "Writers";
 const TRANSFER: &str = "Transfer";
 
 /// A request from another member.
@@ -33,6 +38,7 @@ pub(crate) enum PeerRequest {
     Hash(HashRequest),
     Status,
     Timeline(Bytes),
+    Writers,
     Transfer { to: NodeId },
 }
 
@@ -46,6 +52,8 @@ pub(crate) enum PeerResponse {
     },
     Status(Bytes),
     Timeline(Bytes),
+    /// The identities, each with its demand in bytes.
+    Writers(Vec<(ClientIdentity, u64)>),
     Transferred,
 }
 
@@ -172,6 +180,21 @@ impl PeerCaller {
         self.client.call(member, call).await
     }
 
+    /// Fetches a member's [most modest writers](crate::pacer::Pacer::modest_writers).
+    ///
+    /// # Errors
+    ///
+    /// If there is no connection, or the call times out.
+    pub(crate) async fn fetch_writers(
+        &self,
+        member: NodeId,
+        timeout: Duration,
+    ) -> Result<Vec<(ClientIdentity, u64)>, PeerError> {
+        let response = self.client.call(member, self.prepare(WRITERS, &(), timeout)).await?;
+        let wire::WritersReply { writers } = decode(response)?;
+        Ok(writers.into_iter().take(REPORTED_WRITERS).map(writer_from_wire).collect())
+    }
+
     /// Asks the leader to transfer its leadership, and waits until it has.
     ///
     /// # Errors
@@ -224,6 +247,7 @@ impl PeerRequest {
             }
             STATUS => Ok(PeerRequest::Status),
             TIMELINE => Ok(PeerRequest::Timeline(request)),
+            WRITERS => Ok(PeerRequest::Writers),
             TRANSFER => {
                 let wire::TransferRequest { to } = Message::decode(request).map_err(invalid)?;
                 Ok(PeerRequest::Transfer { to: NodeId(to) })
@@ -244,6 +268,9 @@ impl PeerResponse {
             }
             PeerResponse::Status(status) => encode(&wire::StatusReply { status }),
             PeerResponse::Timeline(reply) => reply,
+            PeerResponse::Writers(writers) => encode(&wire::WritersReply {
+                writers: writers.into_iter().map(writer_to_wire).collect(),
+            }),
             PeerResponse::Transferred => Bytes::new(),
         }
     }
@@ -299,9 +326,46 @@ fn lease_reply_from_wire(reply: &wire::leases_reply::Lease) -> LeaseReply {
     }
 }
 
+fn writer_to_wire((identity, demand_bytes): (ClientIdentity, u64)) -> wire::writers_reply::Writer {
+    let writer = wire::writers_reply::Writer { demand_bytes, ..Default::default() };
+    match identity {
+        ClientIdentity::User(name) => {
+            wire::writers_reply::Writer { user: name.to_string(), ..writer }
+        }
+        ClientIdentity::Address(address) => {
+            wire::writers_reply::Writer { address: address.to_string(), ..writer }
+        }
+        ClientIdentity::UnixSocket => writer,
+        ClientIdentity::Embedded => wire::writers_reply::Writer { is_embedded: true, ..writer },
+    }
+}
+
+fn writer_from_wire(writer: wire::writers_reply::Writer) -> (ClientIdentity, u64) {
+    let identity = if writer.is_embedded {
+        ClientIdentity::Embedded
+    } else if writer.user.is_empty() {
+        writer.address.parse().map_or(ClientIdentity::UnixSocket, ClientIdentity::Address)
+    } else {
+        ClientIdentity::User(writer.user.into())
+    };
+    (identity, writer.demand_bytes)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn writers_survive_encoding() {
+        for identity in [
+            ClientIdentity::User("10.0.0.1".into()),
+            ClientIdentity::Address([10, 0, 0, 1].into()),
+            ClientIdentity::UnixSocket,
+            ClientIdentity::Embedded,
+        ] {
+            assert_eq!(writer_from_wire(writer_to_wire((identity.clone(), 7))), (identity, 7));
+        }
+    }
 
     #[test]
     fn lease_requests_and_replies_survive_encoding() {

@@ -41,10 +41,11 @@
 //! | `start`, `service`, `bump` | start and stop; bumping the revision of a forced new cluster |
 //! | `client` | every request, one file for each feature; follow a write from `client/mod.rs` |
 //! | `memory` | the memory budget: how it is sized and divided |
+//! | `pacer` | how much of a flood of writes may be in flight while others write |
 //! | `background` | automatic compaction, corruption checks, the alarm `NOSPACE` |
 //! | `space`, `deletes` | which puts and deletes fit on the disk |
 //! | `quota` | which puts fit into the quota, and who raises its alarm |
-//! | `calls`, `peer_service` | calls between members: lease renewals, hashes, status, timelines, leader transfers |
+//! | `calls`, `peer_service` | calls between members: lease renewals, hashes, status, timelines, writers, leader transfers |
 //!
 //! The deterministic logic that all replicas share is in [`balsa_kv_statemachine`]. This crate adds
 //! what is local to a member: clocks, threads, retries and limits.
@@ -58,6 +59,7 @@ mod client;
 mod deletes;
 mod error;
 mod memory;
+mod pacer;
 mod peer_service;
 #[cfg(feature = "planted-bugs")]
 mod planted;
@@ -103,5 +105,5 @@ pub mod server {
     };
     pub use balsa_client::store::queue::{LockKey, keys_below};
     pub use balsa_client::store::{Store, queue};
-    pub use balsa_memory_budget::{Accounts, Pools, Resources, SMALL_BYTES};
+    pub use balsa_memory_budget::{Accounts, ClientIdentity, Pools, Resources, SMALL_BYTES};
 }

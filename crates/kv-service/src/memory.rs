@@ -1,7 +1,7 @@
 //! The memory budget of a node (docs/adr/0018-memory.md).
 //!
 //! One number, the [`MemoryLimit`], sizes a [`Pool`] for each stage that a request passes. Every
-//! client connection has an account with each pool.
+//! client has an account with each pool, for each of its connections.
 //!
 //! ```text
 //!   calls ─▶ requests ─▶ proposals                   a write, whose response is then a read

@@ -3,10 +3,12 @@
 
 use std::sync::{Arc, Weak};
 
+use balsa_panics::lock;
 use balsa_raft_core::NodeId;
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{ApplicationService, Page, PeerError};
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use crate::background::corruption;
 use crate::calls::{PeerRequest, PeerResponse};
@@ -55,6 +57,9 @@ async fn handle(backend: &Backend, request: PeerRequest) -> Result<PeerResponse,
         PeerRequest::Hash(request) => {
             let hash = corruption::hash(&backend.inner, request).await.map_err(unavailable)?;
             PeerResponse::Hash { sender: backend.inner.replica.member, hash }
+        }
+        PeerRequest::Writers => {
+            PeerResponse::Writers(lock(&backend.inner.pacer).modest_writers(Instant::now()))
         }
         PeerRequest::Transfer { to } => {
             backend.cluster().move_leader(to).await.map_err(unavailable)?;

@@ -7,6 +7,7 @@ use balsa_kv_statemachine::{
     FIRST_FORMAT, FORMAT_VERSION, FinishedCompaction, KvReader, KvStateMachine, MemberAttributes,
     Reply,
 };
+use balsa_memory_budget::ClientIdentity;
 use balsa_panics::lock;
 use balsa_raft_runtime::directory::{DataDir, Owner};
 use balsa_raft_runtime::telemetry::MemberSpan;
@@ -149,7 +150,8 @@ impl KvService {
         // requests cannot delay them.
         backend.start_tasks(&node, lease_queue);
         spawn_jobs(&backend, reader, name, config);
-        let backend = backend.with_accounts(Arc::new(backend.pools().accounts()), 1);
+        let accounts = backend.pools().accounts_of(&ClientIdentity::Embedded);
+        let backend = backend.with_accounts(Arc::new(accounts), 1);
         let service = KvService { backend, node };
 
         if until == StartUntil::Replayed

@@ -114,7 +114,7 @@ pub use planted::Bug;
 pub use read::browse;
 pub use read::hash::HashPart;
 pub use read::list::ListCursor;
-pub use read::prefixes::{PrefixCounter, PrefixSummary, PrefixUsage, RecentWrites};
+pub use read::prefixes::{PrefixCounter, PrefixSummary, PrefixUsage, SpaceCursor};
 pub use read::view::KvView;
 pub use state::alarms::{Alarms, cost_bytes};
 pub use types::alarm::{Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource};

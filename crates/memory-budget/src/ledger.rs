@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::task::Waker;
 
-use crate::{Limits, Usage};
+use crate::{ClientIdentity, Limits, Usage};
 
 /// The reserve is divided as if there were at least this many accounts. Otherwise the first
 /// accounts could take all of it, and leave nothing for accounts that are opened later.
@@ -35,8 +35,15 @@ pub(crate) struct Ledger {
     accounts: Vec<AccountState>,
     /// The ids of closed accounts, which new accounts reuse.
     vacant: Vec<usize>,
-    /// The round-robin queue of accounts that wait for room in the common part. The account at the
-    /// front is always blocked, because its next request does not fit yet.
+    /// The state of each identity, indexed by its id. The ids in `vacant_identities` are unused.
+    identities: Vec<IdentityState>,
+    vacant_identities: Vec<usize>,
+    /// The ids of the identities that have a name.
+    named: BTreeMap<ClientIdentity, usize>,
+    /// See [`Pool::set_ceiling`](crate::Pool::set_ceiling).
+    ceiling: u64,
+    /// The round-robin queue of identities that wait for room in the common part. The first account
+    /// of the identity at the front is always blocked, because its next request does not fit yet.
     turns: VecDeque<usize>,
     /// The request that waits at the head of `turns`; `None` if `turns` is empty.
     first: Option<QueueHead>,
@@ -68,17 +75,54 @@ struct Balance {
 
 #[derive(Debug, Default)]
 struct AccountState {
+    identity: usize,
     held: Balance,
     /// The waiting requests with their amounts, oldest first.
     queue: BTreeMap<Ticket, (u64, Waker)>,
-    /// Whether the account is queued in [`Ledger::turns`]. An account that holds its full share is
-    /// not queued, even if it has waiting requests.
+    /// Whether the account is queued in [`IdentityState::turns`]. An account that holds its full
+    /// share is not queued, even if it has waiting requests.
     has_turn: bool,
     /// See [`Pool::weighted_account`](crate::Pool::weighted_account).
     weight: u64,
 }
 
+#[derive(Debug, Default)]
+struct IdentityState {
+    name: Option<ClientIdentity>,
+    /// The number of its open accounts.
+    accounts: usize,
+    /// The sum over its accounts.
+    held: Balance,
+    /// The round-robin queue of its accounts that wait.
+    turns: VecDeque<usize>,
+    /// Whether the identity is queued in [`Ledger::turns`]. An identity at the ceiling is not.
+    has_turn: bool,
+}
+
+/// The place of a waiting account: the position of its identity in [`Ledger::turns`], and its own in
+/// [`IdentityState::turns`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Place {
+    identity: usize,
+    account: usize,
+}
+
+impl Place {
+    const HEAD: Place = Place { identity: 0, account: 0 };
+}
+
+impl IdentityState {
+    /// Whether its accounts wait until it holds less than the ceiling.
+    fn is_paused(&self) -> bool {
+        !self.has_turn && !self.turns.is_empty()
+    }
+}
+
 impl Balance {
+    fn sum(self) -> u64 {
+        self.common + self.reserve
+    }
+
     fn part(&mut self, allocation: Allocation) -> &mut u64 {
         if allocation.is_from_reserve { &mut self.reserve } else { &mut self.common }
     }
@@ -93,6 +137,10 @@ impl Ledger {
             total: Balance::default(),
             accounts: Vec::new(),
             vacant: Vec::new(),
+            identities: Vec::new(),
+            vacant_identities: Vec::new(),
+            named: BTreeMap::new(),
+            ceiling: u64::MAX,
             turns: VecDeque::new(),
             first: None,
             last_ticket: 0,
@@ -101,25 +149,58 @@ impl Ledger {
         }
     }
 
-    pub(crate) fn open(&mut self, weight: u64) -> usize {
-        let id = self.vacant.pop().unwrap_or_else(|| {
-            self.accounts.push(AccountState::default());
-            self.accounts.len() - 1
+    /// Opens an account. Without a name, it is an identity of its own.
+    pub(crate) fn open(&mut self, name: Option<&ClientIdentity>, weight: u64) -> usize {
+        let known = name.and_then(|name| self.named.get(name).copied());
+        let identity = known.unwrap_or_else(|| {
+            let state = IdentityState { name: name.cloned(), ..IdentityState::default() };
+            let new = insert(&mut self.identities, &mut self.vacant_identities, state);
+            self.named.extend(name.map(|name| (name.clone(), new)));
+            new
         });
-        self.accounts[id].weight = weight;
-        id
+        self.identities[identity].accounts += 1;
+
+        let state = AccountState { identity, weight, ..AccountState::default() };
+        insert(&mut self.accounts, &mut self.vacant, state)
     }
 
-    /// Closes an account that has no permits and no waiting requests. If the account is still in
-    /// `turns`, it is skipped when its turn comes.
+    /// Closes an account that has no permits and no waiting requests.
     pub(crate) fn close(&mut self, id: usize) {
+        let AccountState { identity, has_turn, .. } = self.accounts[id];
+        let state = &mut self.identities[identity];
         self.vacant.push(id);
+
+        // An account stays queued after its last request is cancelled, until its turn comes.
+        if has_turn {
+            state.turns.retain(|queued| *queued != id);
+            if state.turns.is_empty() && std::mem::take(&mut state.has_turn) {
+                self.turns.retain(|queued| *queued != identity);
+            }
+        }
+
+        state.accounts -= 1;
+        if state.accounts == 0 {
+            self.vacant_identities.push(identity);
+            if let Some(name) = state.name.take() {
+                self.named.remove(&name);
+            }
+        }
+    }
+
+    /// Changes how much an identity may hold, and grants the waiting requests that this allows.
+    pub(crate) fn set_ceiling(&mut self, ceiling: u64) {
+        let is_higher = ceiling > self.ceiling;
+        self.ceiling = ceiling;
+        if is_higher {
+            (0..self.identities.len()).for_each(|identity| self.queue_identity(identity));
+        }
+        self.serve_turns();
     }
 
     /// Returns the pool's usage. Its capacity includes `max_credit`, the most that it could borrow.
     pub(crate) fn usage(&self, max_credit: u64) -> Usage {
         let capacity = self.limits.common + self.limits.reserve + max_credit;
-        Usage { capacity, used: self.total.common + self.total.reserve, waiting: self.waiting }
+        Usage { capacity, used: self.total.sum(), waiting: self.waiting }
     }
 
     /// The current size of the common part, including what the pool may borrow.
@@ -139,8 +220,7 @@ impl Ledger {
     }
 
     pub(crate) fn held_by(&self, id: usize) -> u64 {
-        let Balance { common, reserve } = self.accounts[id].held;
-        common + reserve
+        self.accounts[id].held.sum()
     }
 
     /// Whether releasing the permits of account `id` could help a waiting request. `is_loan_wanted`
@@ -212,7 +292,7 @@ impl Ledger {
         }
 
         self.add(id, *allocation);
-        if self.waiting > 0 {
+        if self.waiting > 0 || self.identity_of(id).is_paused() {
             self.serve(id);
         }
 
@@ -243,9 +323,15 @@ impl Ledger {
 
     fn fits_without_waiting(&self, id: usize, amount: u64) -> bool {
         let account = &self.accounts[id];
-        let is_next = account.queue.is_empty() && self.may_overtake();
+        let is_next = account.queue.is_empty() && self.may_overtake() && self.may_skip_queue(id);
         let threshold = self.limits.share.min(self.free().saturating_mul(account.weight));
         is_next && amount <= self.free() && account.held.common < threshold
+    }
+
+    /// Whether the ceiling lets an account get a permit outside of its turn. When an identity drops
+    /// below the ceiling, the accounts that have waited for that go first.
+    fn may_skip_queue(&self, id: usize) -> bool {
+        self.is_below_ceiling(self.accounts[id].identity) && !self.identity_of(id).is_paused()
     }
 
     fn first_id(&self) -> Ticket {
@@ -264,11 +350,20 @@ impl Ledger {
         self.first.is_none_or(|first| first.amount > self.free() + first.overtaken_by)
     }
 
+    /// The reserve is divided between the identities, and one more that may still arrive. Each
+    /// identity's part is divided between its accounts.
     fn fits_in_reserve(&self, id: usize, amount: u64) -> bool {
-        let accounts = (self.accounts.len() - self.vacant.len()).max(MIN_ACCOUNTS);
-        let quota = self.limits.reserve / accounts as u64;
-        let held = self.accounts[id].held.reserve.saturating_add(amount);
-        held <= quota.max(self.limits.minimum) && self.total.reserve + amount <= self.limits.reserve
+        let Limits { reserve, minimum, .. } = self.limits;
+        let identity = self.identity_of(id);
+        let parts = self.identities.len() - self.vacant_identities.len() + 1;
+        let part = reserve / parts as u64;
+        let quota = reserve / (parts * identity.accounts).max(MIN_ACCOUNTS) as u64;
+
+        let fits = |held: Balance, limit: u64| held.reserve.saturating_add(amount) <= limit;
+        fits(self.accounts[id].held, quota.max(minimum))
+            && fits(identity.held, part.max(minimum))
+            && fits(self.total, reserve)
+            && self.may_skip_queue(id)
     }
 
     /// Grants all waiting requests that now fit. `changed` is the account whose permits or requests
@@ -282,15 +377,17 @@ impl Ledger {
         self.serve_turns();
     }
 
-    /// Serves the accounts in turn, until a request does not fit in the common part.
+    /// Serves the identities in turn, until a request does not fit in the common part.
     fn serve_turns(&mut self) {
-        while let Some(&id) = self.turns.front() {
+        while let Some(&identity) = self.turns.front() {
+            let id = self.identities[identity].turns[0];
+            let is_eligible = self.is_below_share(id) && self.is_below_ceiling(identity);
             match self.next_request(id) {
-                Some((ticket, amount)) if amount > self.free() && self.is_below_share(id) => {
+                Some((ticket, amount)) if amount > self.free() && is_eligible => {
                     self.set_first(ticket, amount);
                     return self.backfill();
                 }
-                _ => self.take_turn(0),
+                _ => self.take_turn(Place::HEAD),
             }
         }
         self.first = None;
@@ -307,39 +404,73 @@ impl Ledger {
     /// [`Ledger::may_overtake`] allows that. Stops once the free space is down to a sixteenth of
     /// the common part.
     fn backfill(&mut self) {
-        let mut position = 1;
         while self.free() > self.common() / 16
             && self.may_overtake()
-            && let Some(&id) = self.turns.get(position)
+            && let Some(place) = self.next_to_overtake()
         {
-            match self.next_amount(id) {
-                Some(amount) if amount > self.free() => position += 1,
-                _ => self.take_turn(position),
-            }
+            self.take_turn(place);
         }
     }
 
-    /// Grants the next request of the account at `position` in `turns`. If the account has more
-    /// requests and is below its share, it moves to the back of the queue.
-    fn take_turn(&mut self, position: usize) {
-        let Some(id) = self.turns.remove(position) else { return };
-        self.accounts[id].has_turn = false;
-        if self.is_below_share(id) {
-            self.grant_next(id, false);
+    /// The first waiting account that is not blocked by a request that is too large. The accounts of
+    /// the head request's identity come last.
+    fn next_to_overtake(&self) -> Option<Place> {
+        let own = self.is_below_ceiling(self.turns[0]).then_some(0);
+        (1..self.turns.len()).chain(own).find_map(|identity| {
+            let fits = |id: &usize| self.next_amount(*id).is_none_or(|next| next <= self.free());
+            let account = self.identities[self.turns[identity]].turns.iter().position(fits)?;
+            Some(Place { identity, account }).filter(|place| *place != Place::HEAD)
+        })
+    }
+
+    /// Grants the next request of a waiting account. If they have more requests, the account and its
+    /// identity move to the back of their queues.
+    fn take_turn(&mut self, place: Place) {
+        let identity = self.turns[place.identity];
+        // The head request keeps its place while another account of its identity overtakes it.
+        if place.identity > 0 || place == Place::HEAD {
+            self.turns.remove(place.identity);
+            self.identities[identity].has_turn = false;
+        }
+
+        if self.is_below_ceiling(identity)
+            && let Some(id) = self.identities[identity].turns.remove(place.account)
+        {
+            self.accounts[id].has_turn = false;
+            if self.is_below_share(id) {
+                self.grant_next(id, false);
+            }
             self.give_turn(id);
         }
     }
 
+    /// Queues an account and its identity, unless they are queued already or may not be served.
     fn give_turn(&mut self, id: usize) {
-        if !self.accounts[id].has_turn && self.next_amount(id).is_some() && self.is_below_share(id)
-        {
+        let AccountState { identity, has_turn, .. } = self.accounts[id];
+        if !has_turn && self.next_amount(id).is_some() && self.is_below_share(id) {
             self.accounts[id].has_turn = true;
-            self.turns.push_back(id);
+            self.identities[identity].turns.push_back(id);
         }
+        self.queue_identity(identity);
+    }
+
+    fn queue_identity(&mut self, identity: usize) {
+        if self.identities[identity].is_paused() && self.is_below_ceiling(identity) {
+            self.identities[identity].has_turn = true;
+            self.turns.push_back(identity);
+        }
+    }
+
+    fn identity_of(&self, id: usize) -> &IdentityState {
+        &self.identities[self.accounts[id].identity]
     }
 
     fn is_below_share(&self, id: usize) -> bool {
         self.accounts[id].held.common < self.limits.share
+    }
+
+    fn is_below_ceiling(&self, identity: usize) -> bool {
+        self.identities[identity].held.sum() < self.ceiling
     }
 
     /// Returns an account's oldest waiting request, and the amount that it would be granted now.
@@ -367,6 +498,7 @@ impl Ledger {
 
     fn add(&mut self, id: usize, allocation: Allocation) {
         *self.accounts[id].held.part(allocation) += allocation.amount;
+        *self.identities[self.accounts[id].identity].held.part(allocation) += allocation.amount;
         *self.total.part(allocation) += allocation.amount;
         if let Some(first) = self.overtaken(allocation) {
             first.overtaken_by += allocation.amount;
@@ -375,6 +507,7 @@ impl Ledger {
 
     fn subtract(&mut self, id: usize, allocation: Allocation) {
         *self.accounts[id].held.part(allocation) -= allocation.amount;
+        *self.identities[self.accounts[id].identity].held.part(allocation) -= allocation.amount;
         *self.total.part(allocation) -= allocation.amount;
         if let Some(first) = self.overtaken(allocation) {
             first.overtaken_by -= allocation.amount;
@@ -386,4 +519,14 @@ impl Ledger {
             .as_mut()
             .filter(|first| first.id == allocation.overtook && !allocation.is_from_reserve)
     }
+}
+
+/// Stores `state` at a vacant index, or else at the end. Returns the index.
+fn insert<T>(states: &mut Vec<T>, vacant: &mut Vec<usize>, state: T) -> usize {
+    let Some(index) = vacant.pop() else {
+        states.push(state);
+        return states.len() - 1;
+    };
+    states[index] = state;
+    index
 }

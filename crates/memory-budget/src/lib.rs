@@ -1,25 +1,28 @@
 //! Pools of a limited resource, usually bytes of memory, that many clients share fairly.
 //!
 //! Each client has an [`Account`] with a [`Pool`]. It takes a [`Permit`] before it allocates, and
-//! keeps the permit for as long as the allocation lives.
+//! keeps the permit for as long as the allocation lives. A client with several connections has an
+//! account for each, all with the same [`ClientIdentity`]. A pool is shared between the identities
+//! first, and each identity's part between its accounts.
 //!
 //! ```text
 //!   ├── reserve ──────┤├── common part ───────────────┬╌╌ borrowed ╌╌┤
-//!    an equal quota     waiting accounts take turns,
-//!    for every account  and each is limited to its share
+//!    an equal part for  waiting identities take turns,
+//!    every identity     and so do the accounts of each
 //! ```
 //!
 //! A pool has a small *reserve*, in which every account has a quota, and a *common part*, for which
 //! the accounts compete:
 //!
 //! - **Turns.** When the common part is exhausted, requests wait. Each account's requests are
-//!   granted in order, and the accounts are served round-robin.
+//!   granted in order. The identities are served round-robin, and so are the accounts of each.
 //! - **Backfilling.** Small requests may overtake a large request that is waiting, but only while
 //!   the large request has to wait for older permits anyway. A large request therefore neither
 //!   starves nor blocks the pool.
 //! - **Shares.** An account that already holds its *share* of the common part must wait, even if
 //!   the pool has room. This keeps one client from taking everything with many requests. A single
 //!   request may still be as large as the whole common part.
+//! - **The ceiling.** [`Pool::set_ceiling`] limits what all accounts of an identity hold together.
 //! - **The reserve.** A request that the common part cannot grant now is granted from the reserve,
 //!   if it fits in the account's quota. A client that needs little thus does not wait for clients
 //!   that need much.
@@ -48,6 +51,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod group;
+mod identity;
 mod ledger;
 mod resources;
 
@@ -59,6 +63,7 @@ use balsa_panics::lock;
 use group::Group;
 use ledger::{Allocation, Ledger, Ticket};
 
+pub use identity::ClientIdentity;
 pub use resources::{Accounts, Pools, Resources, SMALL_BYTES};
 
 /// The size of a [`Pool`], in the unit of its permits.
@@ -66,8 +71,8 @@ pub use resources::{Accounts, Pools, Resources, SMALL_BYTES};
 pub struct Limits {
     /// The size of the common part, for which accounts compete. It excludes what the pool borrows.
     pub common: u64,
-    /// The size of the reserve, which is divided equally among the accounts. With fewer than 16
-    /// accounts, each gets a sixteenth.
+    /// The size of the reserve, which is divided equally among the identities, and within each among
+    /// its accounts. An account gets at most a sixteenth.
     pub reserve: u64,
     /// The soft limit for one account: while it holds this much of the common part, it gets no
     /// further permit from that part.
@@ -129,9 +134,15 @@ impl Pool {
         Pool::new(Limits { common: u64::MAX / 2, reserve: 0, share: u64::MAX, minimum: 0 })
     }
 
-    /// Opens an account. The account is closed once all its clones and all its permits are dropped.
+    /// Opens an account that is an identity of its own. The account is closed once all its clones
+    /// and all its permits are dropped.
     pub fn account(&self) -> Account {
-        self.weighted_account(1)
+        self.weighted_account(None, 1)
+    }
+
+    /// Opens one more account of an identity.
+    pub fn account_of(&self, identity: &ClientIdentity) -> Account {
+        self.weighted_account(Some(identity), 1)
     }
 
     /// Opens an account that may take a larger fraction of the pool without waiting.
@@ -141,9 +152,17 @@ impl Pool {
     ///
     /// A weighted account can continue until it holds `weight` times as much as is still free. With
     /// a weight of 4, it can take four fifths of the pool. See [`Permit::try_resize`].
-    pub fn weighted_account(&self, weight: u64) -> Account {
-        let id = self.with(|ledger| ledger.open(weight));
-        Account(Arc::new(OpenAccount { id, pool: self.clone() }))
+    pub fn weighted_account(&self, identity: Option<&ClientIdentity>, weight: u64) -> Account {
+        let id = self.with(|ledger| ledger.open(identity, weight));
+        Account(Arc::new(OpenAccount { id, pool: self.clone(), identity: identity.cloned() }))
+    }
+
+    /// Sets the soft limit for one identity: while its accounts together hold this much, they get no
+    /// further permit, even if the pool has room. `None` lifts the limit.
+    ///
+    /// An identity that holds nothing can always get a permit.
+    pub fn set_ceiling(&self, ceiling: Option<u64>) {
+        self.with(|ledger| ledger.set_ceiling(ceiling.unwrap_or(u64::MAX).max(1)));
     }
 
     /// The current usage.
@@ -173,9 +192,15 @@ pub struct Account(Arc<OpenAccount>);
 struct OpenAccount {
     pool: Pool,
     id: usize,
+    identity: Option<ClientIdentity>,
 }
 
 impl Account {
+    /// The identity that the account was opened for, if any.
+    pub fn identity(&self) -> Option<&ClientIdentity> {
+        self.0.identity.as_ref()
+    }
+
     /// Waits for a permit of size `amount`. If `amount` exceeds [`Account::largest`] when the
     /// request is granted, the permit is reduced to that size.
     ///
@@ -214,7 +239,7 @@ impl Account {
     /// Requests in other pools may need the permits too. So this is also true if the account's pool
     /// has borrowed, and less than a quarter of the shared part is left.
     pub fn blocks_a_request(&self) -> bool {
-        let OpenAccount { pool, id } = &*self.0;
+        let OpenAccount { pool, id, .. } = &*self.0;
         pool.lock().blocks_a_request(pool.index, *id)
     }
 

@@ -1,6 +1,6 @@
 //! The resources for which the clients of a server compete.
 
-use crate::{Account, Pool};
+use crate::{Account, ClientIdentity, Pool};
 
 /// Requests and responses of up to this many bytes need no permit of their own, because the permit
 /// that was taken for their call already covers them.
@@ -49,19 +49,29 @@ pub type Pools = Resources<Pool>;
 pub type Accounts = Resources<Account>;
 
 impl Pools {
-    /// Opens the accounts of a new client.
+    /// Opens accounts that are an identity of their own.
     pub fn accounts(&self) -> Accounts {
+        self.open(None)
+    }
+
+    /// Opens the accounts of one more connection of an identity.
+    pub fn accounts_of(&self, identity: &ClientIdentity) -> Accounts {
+        self.open(Some(identity))
+    }
+
+    fn open(&self, identity: Option<&ClientIdentity>) -> Accounts {
+        let account = |pool: &Pool| pool.weighted_account(identity, 1);
         Accounts {
-            calls: self.calls.account(),
-            watchers: self.watchers.weighted_account(WATCHER_WEIGHT),
-            requests: self.requests.account(),
-            responses: self.responses.account(),
-            proposals: self.proposals.account(),
-            events: self.events.account(),
-            quick_reads: self.quick_reads.account(),
-            long_reads: self.long_reads.account(),
-            history_reads: self.history_reads.account(),
-            conversions: self.conversions.account(),
+            calls: account(&self.calls),
+            watchers: self.watchers.weighted_account(identity, WATCHER_WEIGHT),
+            requests: account(&self.requests),
+            responses: account(&self.responses),
+            proposals: account(&self.proposals),
+            events: account(&self.events),
+            quick_reads: account(&self.quick_reads),
+            long_reads: account(&self.long_reads),
+            history_reads: account(&self.history_reads),
+            conversions: account(&self.conversions),
         }
     }
 }

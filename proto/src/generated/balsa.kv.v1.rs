@@ -65,6 +65,32 @@ pub struct StatusReply {
     #[prost(bytes = "bytes", tag = "1")]
     pub status: ::prost::bytes::Bytes,
 }
+/// The reply to `Writers`, whose request has no fields.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WritersReply {
+    /// Of the identities that have written through this member in the last second, up to four with the
+    /// lowest demand.
+    #[prost(message, repeated, tag = "1")]
+    pub writers: ::prost::alloc::vec::Vec<writers_reply::Writer>,
+}
+/// Nested message and enum types in `WritersReply`.
+pub mod writers_reply {
+    /// An identity. At most one of its first three fields is set, and none for a Unix socket.
+    #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+    pub struct Writer {
+        #[prost(string, tag = "1")]
+        pub user: ::prost::alloc::string::String,
+        /// An IP address.
+        #[prost(string, tag = "2")]
+        pub address: ::prost::alloc::string::String,
+        /// Whether it is the program that embeds the member.
+        #[prost(bool, tag = "3")]
+        pub is_embedded: bool,
+        /// The average size of its writes that were waiting or in flight.
+        #[prost(uint64, tag = "4")]
+        pub demand_bytes: u64,
+    }
+}
 /// Asks the leader to transfer its leadership. The reply has no fields.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferRequest {

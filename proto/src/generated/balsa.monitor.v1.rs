@@ -255,6 +255,10 @@ pub struct MembersResponse {
     /// What the other fields say about the cluster's health.
     #[prost(message, optional, tag = "10")]
     pub verdict: ::core::option::Option<Verdict>,
+    /// The busiest clients of all members, summed by identity, with the heaviest load first. Empty
+    /// unless the caller has the role `root`.
+    #[prost(message, repeated, tag = "11")]
+    pub clients: ::prost::alloc::vec::Vec<ClientLoad>,
 }
 /// Whether a cluster is healthy, and if not, what its operator should do.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -554,20 +558,21 @@ pub mod diagnosis {
         }
     }
 }
-/// The load caused by one client connection, or by all recently closed connections of one host.
-/// Connections come and go, so a caller could not compute rates from two responses. The member
-/// therefore computes the rates itself, over the last 5 to 10 seconds.
+/// The load caused by one identity: a user, the name in a certificate, or an address. Identities come
+/// and go, so a caller could not compute rates from two responses. The member therefore computes the
+/// rates itself, over the last 2 to 4 seconds, and rounds them up.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ClientLoad {
-    /// `HOST:PORT`, `HOST` for closed connections, or `unix`.
+    /// The host that the identity has connected from most recently, or `unix`.
     #[prost(string, tag = "1")]
     pub address: ::prost::alloc::string::String,
-    /// The user who made the latest call; empty if that call had no user.
+    /// The user, or the name in the certificate; empty if only the address identifies the client.
     #[prost(string, tag = "2")]
     pub user: ::prost::alloc::string::String,
     /// Calls over gRPC or HTTP. A stream counts once.
     #[prost(uint64, tag = "3")]
     pub requests_per_second: u64,
+    /// The bodies of requests and responses.
     #[prost(uint64, tag = "4")]
     pub received_bytes_per_second: u64,
     #[prost(uint64, tag = "5")]
@@ -577,6 +582,8 @@ pub struct ClientLoad {
     /// How much of the member's memory budget the client is using.
     #[prost(uint64, tag = "7")]
     pub memory_bytes: u64,
+    #[prost(uint64, tag = "8")]
+    pub connections: u64,
 }
 /// A histogram of durations.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -624,32 +631,44 @@ pub struct Space {
     /// How long ago the keys were scanned.
     #[prost(uint64, tag = "3")]
     pub age_ms: u64,
+    /// Ordered by their size including the history.
     #[prost(message, repeated, tag = "4")]
     pub prefixes: ::prost::alloc::vec::Vec<Prefix>,
+    /// The size of the older versions and the deletions that are not compacted yet.
+    #[prost(uint64, tag = "5")]
+    pub history_bytes: u64,
 }
-/// The latest changes, up to 10,000.
+/// The changes of the last 2 to 4 seconds. If there are more than 1,000, their numbers may be
+/// estimated from a sample.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Writes {
     #[prost(uint64, tag = "1")]
     pub changes: u64,
-    /// The revisions that the changes span. After a compaction there may be only a few.
+    /// The revisions that the changes span. Without changes, the last one is below the first.
     #[prost(int64, tag = "2")]
     pub first_revision: i64,
     #[prost(int64, tag = "3")]
     pub last_revision: i64,
     #[prost(message, repeated, tag = "4")]
     pub prefixes: ::prost::alloc::vec::Vec<Prefix>,
+    /// The length of the period. A number of changes divided by it is a rate.
+    #[prost(uint64, tag = "5")]
+    pub period_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Prefix {
     #[prost(bytes = "bytes", tag = "1")]
     pub prefix: ::prost::bytes::Bytes,
-    /// The number of keys with the prefix that exist (in `Space`) or were changed (in `Writes`).
+    /// The number of keys with the prefix that exist (in `Space`), or that the sample has a change of
+    /// (in `Writes`).
     #[prost(uint64, tag = "2")]
     pub keys: u64,
     /// The size of those keys and their values (in `Space`), or the number of changes (in `Writes`).
     #[prost(uint64, tag = "3")]
     pub amount: u64,
+    /// In `Space`, the size of the prefix's older versions and deletions.
+    #[prost(uint64, tag = "4")]
+    pub history_bytes: u64,
 }
 /// The key tree has a level at each `/`. `List` and `Search` skip the keys that the caller may not
 /// read, and do not count them. They fail with "permission denied" if the caller may read no key with

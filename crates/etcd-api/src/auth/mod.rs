@@ -197,6 +197,9 @@ impl Authenticator {
         let audit = audit_log.map(|path| AuditLog::open(path, metrics));
         let audit = audit.transpose()?.map(Arc::new);
         let metrics = Arc::clone(metrics);
+        // Logins are writes. They belong to no identity, or a user's own logins would count as a
+        // neighbour, and slow that user's writes down.
+        let backend = backend.with_accounts(Arc::new(backend.pools().accounts()), 1);
         Ok(Authenticator { backend, jwt, audit, metrics, anonymous: Arc::default() })
     }
 

@@ -562,8 +562,8 @@ mod tests {
 
     #[tokio::test]
     async fn other_tasks_run_while_a_long_body_is_scanned() {
-        let accounts = MemoryLimit::from_bytes(0).pools().accounts();
-        let connection = Metrics::default().clients().open(None, accounts, None);
+        let pools = MemoryLimit::from_bytes(0).pools();
+        let connection = Metrics::default().clients().open(None, &pools, None);
         let call = Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call");
         let chunks = vec![Ok::<_, Infallible>(" ".repeat(1000)); 100];
         let body = Body::from_stream(stream::iter(chunks));

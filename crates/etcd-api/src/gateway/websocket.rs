@@ -42,7 +42,7 @@ pub(crate) fn handle(
     request: &Request<Body>,
 ) -> Response<Body> {
     let open_call = Arc::clone(Call::from_extensions(request.extensions()));
-    let Some(buffers) = open_call.connection.accounts.calls.try_acquire(READ_BUFFER_BYTES) else {
+    let Some(buffers) = open_call.presumed_accounts().calls.try_acquire(READ_BUFFER_BYTES) else {
         return rejection(&status::from_call_error(open_call.reject()));
     };
 
@@ -130,7 +130,7 @@ async fn send_lines(
 ) -> Result<(), axum::Error> {
     let mut chunks = response.into_body().into_data_stream();
     // The socket's write buffer grows to the size of the largest message, and never shrinks.
-    let mut buffer = call.connection.accounts.calls.empty_permit();
+    let mut buffer = call.accounts().calls.empty_permit();
 
     // Each chunk of the gateway is one line.
     while let Some(mut line) = chunks.next().await.transpose()? {

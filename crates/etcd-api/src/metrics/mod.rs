@@ -19,13 +19,15 @@ mod raft_names;
 mod spans;
 
 use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use ::histogram::AtomicHistogram;
 use balsa_http_server::ClientRegistry;
 use balsa_kv_service::server::Backend;
+use balsa_kv_statemachine::Revision;
+use balsa_panics::lock;
 use balsa_raft_driver::Worker;
 use balsa_raft_driver::queues::Notice;
 use balsa_raft_runtime::Observer;
@@ -104,6 +106,8 @@ pub struct Metrics {
     methods: MethodRegistry,
     operations: OperationMetrics,
     clients: Arc<ClientRegistry>,
+    /// The last two samples of the store's revision, oldest first.
+    revisions: Mutex<Option<[(Instant, Revision); 2]>>,
     pub(crate) slow_log: Arc<SlowLog>,
     timeline: Arc<Timeline>,
     log_syncs: LatencyHistogram,
@@ -149,6 +153,7 @@ impl Metrics {
             methods: MethodRegistry::new(&registry, extensive),
             operations: OperationMetrics::new(&registry, extensive),
             clients: Arc::default(),
+            revisions: Mutex::default(),
             slow_log: Arc::new(SlowLog::new(Arc::clone(&timeline))),
             timeline,
             log_syncs: LatencyHistogram::new(),
@@ -231,8 +236,9 @@ impl Metrics {
     }
 
     /// Refreshes the metrics that are read from the server's current state. The other metrics are
-    /// updated as events happen.
-    fn sample(&self, backend: &Backend) {
+    /// updated as events happen. Call it every few seconds, so that a global [`metrics`] recorder
+    /// sees current values.
+    pub(crate) fn sample(&self, backend: &Backend) {
         for (port, status) in self.tls_statuses() {
             gauges::set_tls(&self.registry, port, status);
         }
@@ -257,12 +263,18 @@ impl Metrics {
         gauges::set_client_bytes(&self.registry, &self.client_bytes);
     }
 
-    /// Measures the clients' request rates, and refreshes the metrics that are read from the
-    /// server's state. Call it every few seconds, so that a global [`metrics`] recorder sees
-    /// current values.
-    pub(crate) fn upkeep(&self, backend: &Backend) {
+    /// Samples the clients' counters and the store's revision. Current rates are measured from the
+    /// second last sample.
+    pub(crate) fn sample_rates(&self, revision: Revision) {
         self.clients.sample();
-        self.sample(backend);
+        let mut revisions = lock(&self.revisions);
+        let now = (Instant::now(), revision);
+        *revisions = Some([revisions.map_or(now, |[_, last]| last), now]);
+    }
+
+    /// The time and the revision from which the current rate of writes is measured.
+    pub(crate) fn earlier_revision(&self) -> Option<(Instant, Revision)> {
+        lock(&self.revisions).map(|[earlier, _]| earlier)
     }
 
     /// The counters of the gRPC methods.

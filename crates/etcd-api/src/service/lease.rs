@@ -70,7 +70,7 @@ impl Lease for LeaseHandler {
     ) -> Result<Response<Self::LeaseKeepAliveStream>, Status> {
         let context = self.context.admit(&request, LearnerPolicy::Reject)?;
 
-        let memory = context.call.connection.accounts.calls.empty_permit();
+        let memory = context.call.accounts().calls.empty_permit();
         let call = Arc::clone(&context.call);
         let keep_alive = KeepAlive {
             memory,

@@ -185,7 +185,7 @@ impl Context {
         let call = Arc::clone(Call::from_extensions(request.extensions()));
         let caller = request.extensions().get().unwrap_or(&self.backend);
         let copies = if call.is_json() { JSON_COPIES } else { GRPC_COPIES };
-        let backend = caller.with_accounts(Arc::clone(&call.connection.accounts), copies);
+        let backend = caller.with_accounts(Arc::clone(call.accounts()), copies);
         Ok(CallContext { backend, call, shared: Arc::clone(self) })
     }
 

@@ -11,6 +11,7 @@
 //! recording the [timeline](crate::timeline), which is cheap because it samples existing metrics.
 
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -20,13 +21,12 @@ use balsa_kv_service::{Cause, Consistency, Diagnosis, Error};
 use balsa_kv_statemachine::auth::RequiredPermission;
 use balsa_kv_statemachine::codec::standby::state_message;
 use balsa_kv_statemachine::{
-    Alarm, KvView, PrefixCounter, PrefixSummary, RecentWrites, storage_error,
+    Alarm, KvView, PrefixCounter, PrefixSummary, PrefixUsage, SpaceCursor, storage_error,
 };
 use balsa_proto::balsa::monitor::v1::{self as wire, member_status::Role, monitor_server::Monitor};
 use balsa_raft_core::{NodeId, RoleName};
 use balsa_raft_net::MemberStatus;
 use balsa_sockets::tls::TlsStatus;
-use bytes::Bytes;
 use futures_util::future::join_all;
 use prost::Message;
 use tokio::sync::{Mutex, watch};
@@ -76,6 +76,13 @@ struct SpaceUsage {
     summary: PrefixSummary,
     counted: Instant,
     took: Duration,
+}
+
+/// The changes of the last seconds, by prefix.
+struct RecentWrites {
+    summary: PrefixSummary,
+    revisions: RangeInclusive<i64>,
+    period: Duration,
 }
 
 impl MonitorHandler {
@@ -138,7 +145,15 @@ impl MonitorHandler {
             return Ok(Arc::clone(writes));
         }
 
-        let read = |view: &KvView| view.recent_writes().map_err(storage_error);
+        let earlier = self.context.metrics.earlier_revision();
+        let read = move |view: &KvView| {
+            let (period, revision) = match earlier {
+                Some((since, revision)) => (since.elapsed(), revision.0),
+                None => (Duration::ZERO, view.revision()),
+            };
+            let summary = view.writes_after(revision).map_err(storage_error)?;
+            Ok(RecentWrites { summary, revisions: revision + 1..=view.revision(), period })
+        };
         let writes = self.context.backend.read_latest(read).await?;
         let writes = Arc::new(writes);
 
@@ -175,14 +190,14 @@ impl MonitorHandler {
     }
 }
 
-/// Computes the space usage by scanning all keys in batches.
+/// Computes the space usage by scanning all keys and their history in batches.
 ///
 /// To throttle the scan, the task sleeps after each batch for as long as the batch took. Between
 /// batches, it does not keep a read snapshot of the store open.
 async fn count_space(backend: &Backend) -> Result<SpaceUsage, Error> {
     let start_time = Instant::now();
     let mut counter = PrefixCounter::default();
-    let mut next = Some(Bytes::new());
+    let mut next = Some(SpaceCursor::default());
 
     while let Some(start) = next {
         let batch_start = Instant::now();
@@ -259,7 +274,9 @@ impl Monitor for MonitorHandler {
             standby_lag_ms: standby.as_ref().and_then(lag).map(millis),
             alarms: orphans.into_iter().collect(),
             verdict: None,
+            clients: Vec::new(),
         };
+        response.clients = balsa_health::busiest_clients(&response);
         response.verdict = Some(balsa_health::diagnose(&response, None));
         Ok(Response::new(response))
     }
@@ -293,15 +310,17 @@ impl Monitor for MonitorHandler {
         let writes = writes.map_err(status::from_error)?;
 
         let space = space.map(|space| wire::Space {
-            bytes: space.summary.total().amount,
+            bytes: space.summary.total().amount - space.summary.total().history_bytes,
+            history_bytes: space.summary.total().history_bytes,
             keys: space.summary.total().keys,
             age_ms: millis(space.counted.elapsed()),
             prefixes: prefixes(&space.summary, depth),
         });
         let writes = wire::Writes {
             changes: writes.summary.total().amount,
-            first_revision: writes.first_revision,
-            last_revision: writes.last_revision,
+            first_revision: *writes.revisions.start(),
+            last_revision: *writes.revisions.end(),
+            period_ms: millis(writes.period),
             prefixes: prefixes(&writes.summary, depth),
         };
 
@@ -350,9 +369,13 @@ impl Monitor for MonitorHandler {
 fn prefixes(summary: &PrefixSummary, depth: usize) -> Vec<wire::Prefix> {
     let least = summary.total().amount.div_ceil(PrefixSummary::RESOLUTION);
     let list = summary.list(depth).into_iter().take_while(|usage| usage.amount >= least);
-    let list = list.take(MAX_PREFIXES);
-    list.map(|usage| wire::Prefix { prefix: usage.prefix, keys: usage.keys, amount: usage.amount })
-        .collect()
+    let to_wire = |PrefixUsage { prefix, keys, amount, history_bytes }| wire::Prefix {
+        prefix,
+        keys,
+        amount: amount - history_bytes,
+        history_bytes,
+    };
+    list.take(MAX_PREFIXES).map(to_wire).collect()
 }
 
 pub(crate) fn member_status(backend: &Backend, metrics: &Metrics) -> wire::MemberStatus {
@@ -428,7 +451,7 @@ fn diagnosis(diagnosis: &Diagnosis) -> wire::Diagnosis {
 }
 
 fn client_load(load: ClientLoad) -> wire::ClientLoad {
-    let ClientLoad { address, user, rates, watches, memory_bytes } = load;
+    let ClientLoad { address, user, connections, rates, watches, memory_bytes } = load;
     let [requests_per_second, received_bytes_per_second, sent_bytes_per_second] = rates;
     wire::ClientLoad {
         address,
@@ -438,6 +461,7 @@ fn client_load(load: ClientLoad) -> wire::ClientLoad {
         sent_bytes_per_second,
         watches,
         memory_bytes,
+        connections,
     }
 }
 

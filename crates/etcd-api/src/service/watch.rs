@@ -101,7 +101,7 @@ struct WatchResponseStream {
 
 impl Drop for WatchResponseStream {
     fn drop(&mut self) {
-        self.context.call.connection.watches.subtract(self.counted);
+        self.context.call.client().watches.subtract(self.counted);
     }
 }
 
@@ -173,8 +173,8 @@ impl WatchResponseStream {
 
         if response.created || response.canceled {
             let watchers = self.watches.watchers.ranges().len() as u64;
-            call.connection.watches.add(watchers);
-            call.connection.watches.subtract(std::mem::replace(&mut self.counted, watchers));
+            call.client().watches.add(watchers);
+            call.client().watches.subtract(std::mem::replace(&mut self.counted, watchers));
         }
         Some(response)
     }

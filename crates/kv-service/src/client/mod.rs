@@ -67,6 +67,7 @@ use self::reads::{QUICK_READ_BYTES, is_point_read};
 use crate::calls::PeerCaller;
 use crate::error::Error;
 use crate::memory::MemoryLimit;
+use crate::pacer::Pacer;
 use crate::quota::Quota;
 use crate::space::{SpaceLimit, WriteLimits};
 
@@ -359,6 +360,7 @@ impl Backend {
             memory_limit: settings.memory_limit,
             own_accounts: Arc::new(pools.accounts()),
             pools,
+            pacer: Pacer::new(tokio::time::Instant::now()).into(),
             hashing: Arc::default(),
             defragmenting: Arc::default(),
             backups: Arc::new(Semaphore::new(backup::MAX_CONCURRENT_BACKUPS)),
@@ -431,6 +433,8 @@ pub(crate) struct Inner {
     auth: NodeAuth,
     memory_limit: MemoryLimit,
     pools: Pools,
+    /// Sets the ceiling of the pool for proposals.
+    pub pacer: std::sync::Mutex<Pacer>,
     /// The accounts of the node's background jobs.
     own_accounts: Arc<Accounts>,
     /// Held while the history is hashed.

@@ -15,12 +15,15 @@ use balsa_kv_statemachine::standby::StandbyError;
 use balsa_kv_statemachine::{KvError, KvView, Operation, Reply, Response, codec, cost_bytes};
 use balsa_memory_budget::{Meter, Permit, SMALL_BYTES};
 use balsa_panics::lock;
+use balsa_raft_core::NodeId;
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::audit::PendingWrite;
 use super::{Backend, MeteredResponse};
 use crate::deletes::{Admission, DeleteGuard};
 use crate::error::{Error, from_raft};
+use crate::pacer::{INQUIRY_INTERVAL, Write};
 use crate::quota::QuotaGuard;
 
 /// The memory that each step of a write takes while it is applied, in bytes.
@@ -78,6 +81,7 @@ impl Backend {
         // lot of data, which shows in the free disk space only once it is applied. Limiting the
         // bytes in flight therefore also protects the disk.
         let bytes = payload.len() as u64 + rewritten_bytes + operation.steps() * STEP_BYTES;
+        let requested_at = Instant::now();
         let turn = async {
             let quota = if put_bytes > 0 { self.inner.admit_put(put_bytes).await? } else { None };
             Ok((quota, self.accounts.proposals.acquire(bytes.max(SMALL_BYTES)).await))
@@ -96,7 +100,7 @@ impl Backend {
         }
 
         self.admit(operation).map_err(|error| self.inner.explain_no_space(error))?;
-        Ok(AdmittedWrite { payload, in_flight, quota, delete })
+        Ok(AdmittedWrite { payload, requested_at, in_flight, quota, delete })
     }
 
     pub(super) async fn replicate(
@@ -105,14 +109,17 @@ impl Backend {
         admitted: AdmittedWrite,
         mut audit: Option<Box<PendingWrite>>,
     ) -> Result<MeteredResponse<Response>, Error> {
-        let AdmittedWrite { payload, in_flight, quota, delete } = admitted;
+        let AdmittedWrite { payload, requested_at, in_flight, quota, delete } = admitted;
         if let Some(audit) = &mut audit {
             audit.propose();
         }
+        let bytes = in_flight.amount();
+        let proposed_at = Instant::now();
         let written =
             self.inner.replica.write(codec::FORMAT, payload, Some(Arc::new((in_flight, delete))));
         let result = self.for_quorum(pin!(written)).await.map_err(from_raft);
         drop(quota);
+        self.pace(Write { bytes, requested_at, proposed_at, ended_at: Instant::now() });
 
         if let Some(audit) = audit {
             Box::pin(audit.finish(self, &result)).await;
@@ -136,6 +143,30 @@ impl Backend {
                     memory.force_resize(bytes);
                 }
                 Ok(MeteredResponse { response, memory, took })
+            }
+        }
+    }
+
+    /// Tells the pacer about a client's write, and carries out its decision.
+    fn pace(&self, write: Write) {
+        // The node's own jobs have no identity, and are no reason to slow a client down.
+        let Some(identity) = self.accounts.proposals.identity() else { return };
+        let Some(decision) = lock(&self.inner.pacer).record(identity, write) else { return };
+        self.inner.pools.proposals.set_ceiling(decision.ceiling);
+
+        if decision.asks_peers {
+            let replica = &self.inner.replica;
+            let membership = replica.status().membership;
+            let is_other_voter = |id: &NodeId| *id != replica.member && membership.is_voter(*id);
+            for voter in membership.members.keys().copied().filter(is_other_voter) {
+                let inner = Arc::clone(&self.inner);
+                self.inner.runtime.spawn(async move {
+                    // A member that does not respond is asked again soon.
+                    if let Ok(writers) = inner.peers().fetch_writers(voter, INQUIRY_INTERVAL).await
+                    {
+                        lock(&inner.pacer).add_peer_writers(writers, Instant::now());
+                    }
+                });
             }
         }
     }
@@ -234,6 +265,8 @@ impl Backend {
 /// A write that may be proposed.
 pub(super) struct AdmittedWrite {
     payload: Bytes,
+    /// When the write began to wait for its turn.
+    requested_at: Instant,
     /// The memory permit that the write holds while Raft replicates and applies it.
     in_flight: Permit,
     quota: Option<QuotaGuard>,

@@ -11,12 +11,11 @@
 //!   /registry/version        /registry/pods/      2
 //! ```
 //!
-//! Nothing is counted on the write path. Space is measured by reading all keys in chunks, and
-//! writes by reading the newest rows of the `changes` keyspace. A [`PrefixCounter`] receives keys
-//! in ascending order, so all keys with a prefix are contiguous, and only the prefixes of the last
-//! key can still grow.
+//! Nothing is counted on the write path. Space is measured by reading all keys and their history in
+//! chunks, and writes by reading a sample of the newest rows of the `changes` keyspace.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use balsa_raft_storage::{Order, StorageError};
 use bytes::Bytes;
@@ -30,12 +29,12 @@ const MAX_LEVELS: usize = 8;
 /// The longest prefix, in bytes.
 const MAX_PREFIX_BYTES: usize = 256;
 /// The maximum number of prefixes that a counter keeps. At this limit, the counter drops the half
-/// of them with the smallest amounts.
+/// of them with the smallest amounts, as in Manku and Motwani's *lossy counting*.
 ///
-/// A prefix with more than 1/[`PrefixSummary::RESOLUTION`] of the total is never dropped. Each key
+/// A prefix never loses more than 1/[`PrefixSummary::RESOLUTION`] of the total that way. Each key
 /// counts toward at most [`MAX_LEVELS`] (8) prefixes, so the amounts of all prefixes add up to at
-/// most 8 times the total. The 10,000 prefixes that are kept are each at least as large as a
-/// dropped prefix, so a dropped prefix has at most 8/10,000 of the total.
+/// most 8 times the total. Whatever a dropped prefix loses, each of 10,000 others has too, so that is
+/// at most 8/10,000 of the total.
 const MAX_PREFIXES: usize = 20_000;
 const _: () = assert!(
     MAX_PREFIXES / 2 >= MAX_LEVELS * PrefixSummary::RESOLUTION as usize,
@@ -44,96 +43,109 @@ const _: () = assert!(
 
 /// How many bytes of keys and values one call to [`KvView::count_space`] reads.
 const CHUNK_BYTES: usize = 8 << 20;
-/// The maximum number of changes that [`KvView::recent_writes`] reads.
-const MAX_CHANGES: usize = 10_000;
-/// The maximum number of key bytes that [`KvView::recent_writes`] reads.
-const MAX_CHANGED_BYTES: usize = 16 << 20;
+/// The maximum number of revisions that [`KvView::writes_after`] reads.
+const SAMPLED_REVISIONS: u64 = 1000;
+/// The maximum number of changes that it reads, divided equally between those revisions.
+const SAMPLED_CHANGES: u64 = 32_000;
+/// Keys that differ only after this many bytes count as one changed key.
+const SAMPLED_KEY_BYTES: usize = 512;
 
 /// The usage of one prefix.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrefixUsage {
     /// The prefix.
     pub prefix: Bytes,
-    /// The number of keys.
+    /// The number of keys. Deleted keys do not count toward the space usage's number.
     pub keys: u64,
-    /// The total size of these keys and their values in bytes, or the number of changes to them,
+    /// The total size of all versions of the keys in bytes, or the number of changes to them,
     /// depending on what was counted.
     pub amount: u64,
+    /// The part of the size that a compaction would free: replaced versions, and deletions.
+    pub history_bytes: u64,
 }
 
 /// Sums amounts by prefix, in bounded memory regardless of the number of keys.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PrefixCounter {
-    /// The prefixes of the most recently added key, shortest first. Later keys may still add to
-    /// them. The amount of each prefix does not yet include the longer prefixes in this list.
-    open: Vec<PrefixUsage>,
-    /// The prefixes whose amounts are final. Keys arrive in order, so no later key can start with
-    /// them.
-    closed: Vec<PrefixUsage>,
-    /// A prefix whose final amount is below this threshold is dropped. Its keys still count toward
-    /// the shorter prefixes.
-    least: u64,
+    /// The usage of the empty prefix.
+    total: PrefixUsage,
+    prefixes: BTreeMap<Bytes, Counted>,
+    /// The most that any dropped prefix can have lost.
+    max_lost: u64,
 }
 
-impl Default for PrefixCounter {
-    fn default() -> PrefixCounter {
-        PrefixCounter { open: vec![PrefixUsage::default()], closed: Vec::new(), least: 0 }
+#[derive(Debug)]
+struct Counted {
+    usage: PrefixUsage,
+    /// The most that the prefix can have lost by being dropped earlier.
+    max_lost: u64,
+}
+
+impl PrefixUsage {
+    fn add(&mut self, more: &PrefixUsage) {
+        self.keys += more.keys;
+        self.amount += more.amount;
+        self.history_bytes += more.history_bytes;
+    }
+
+    fn subtract(&mut self, part: &PrefixUsage) {
+        self.keys -= part.keys;
+        self.amount -= part.amount;
+        self.history_bytes -= part.history_bytes;
+    }
+}
+
+impl Counted {
+    /// The most that the prefix's true amount can be. It is never above that of a shorter prefix of
+    /// the same keys, so no prefix outlives its parent.
+    fn upper_bound(&self) -> u64 {
+        self.usage.amount + self.max_lost
     }
 }
 
 impl PrefixCounter {
-    /// Adds a key's amount. Keys must be added in ascending order.
+    /// Adds a key with its amount. Add each key only once.
     pub fn add(&mut self, key: &[u8], amount: u64) {
-        while !key.starts_with(&self.last().prefix) {
-            self.close();
-        }
+        self.count(key, &PrefixUsage { keys: 1, amount, ..PrefixUsage::default() });
+    }
 
-        let known = self.last().prefix.len();
-        for at in known..key.len().min(MAX_PREFIX_BYTES) {
-            if SEPARATORS.contains(&key[at]) && self.open.len() <= MAX_LEVELS {
-                let prefix = Bytes::copy_from_slice(&key[..=at]);
-                self.open.push(PrefixUsage { prefix, ..PrefixUsage::default() });
-            }
-        }
-
-        let last = self.last();
-        last.keys += 1;
-        last.amount += amount;
+    /// Adds the size of an old version of a key, or of its deletion.
+    pub fn add_history(&mut self, key: &[u8], bytes: u64) {
+        self.count(
+            key,
+            &PrefixUsage { amount: bytes, history_bytes: bytes, ..PrefixUsage::default() },
+        );
     }
 
     /// Finishes counting and returns the summary.
-    pub fn finish(mut self) -> PrefixSummary {
-        while self.open.len() > 1 {
-            self.close();
-        }
-        let mut prefixes = self.closed;
-        prefixes.append(&mut self.open);
-        prefixes.sort_unstable_by(|one, other| one.prefix.cmp(&other.prefix));
-        PrefixSummary { prefixes }
+    pub fn finish(self) -> PrefixSummary {
+        let others = self.prefixes.into_values().map(|counted| counted.usage);
+        PrefixSummary { prefixes: std::iter::once(self.total).chain(others).collect() }
     }
 
-    /// The longest prefix of the last key.
-    fn last(&mut self) -> &mut PrefixUsage {
-        self.open.last_mut().expect("all keys have the empty prefix")
-    }
+    fn count(&mut self, key: &[u8], more: &PrefixUsage) {
+        self.total.add(more);
 
-    fn close(&mut self) {
-        let closed = self.open.pop().expect("the empty prefix is never closed");
-
-        let parent = self.last();
-        parent.keys += closed.keys;
-        parent.amount += closed.amount;
-
-        if closed.amount < self.least {
-            return;
+        let searched = 0..key.len().min(MAX_PREFIX_BYTES);
+        for end in searched.filter(|at| SEPARATORS.contains(&key[*at])).take(MAX_LEVELS) {
+            match self.prefixes.get_mut(&key[..=end]) {
+                Some(counted) => counted.usage.add(more),
+                None => {
+                    let prefix = Bytes::copy_from_slice(&key[..=end]);
+                    let usage = PrefixUsage { prefix: prefix.clone(), ..*more };
+                    self.prefixes.insert(prefix, Counted { usage, max_lost: self.max_lost });
+                }
+            }
         }
-        self.closed.push(closed);
 
-        if self.closed.len() > MAX_PREFIXES {
-            let mut amounts: Vec<u64> = self.closed.iter().map(|closed| closed.amount).collect();
-            let (_, median, _) = amounts.select_nth_unstable(MAX_PREFIXES / 2);
-            self.least = *median + 1;
-            self.closed.retain(|closed| closed.amount >= self.least);
+        if self.prefixes.len() > MAX_PREFIXES {
+            let mut bounds: Vec<u64> = self.prefixes.values().map(Counted::upper_bound).collect();
+            let (_, &mut median, _) = bounds.select_nth_unstable(MAX_PREFIXES / 2);
+            self.max_lost = self.max_lost.max(median);
+            // Keys often arrive in order, and the prefixes of this one may have only just begun.
+            self.prefixes.retain(|prefix, counted| {
+                counted.upper_bound() > median || key.starts_with(prefix)
+            });
         }
     }
 }
@@ -194,15 +206,14 @@ impl PrefixSummary {
 
         if depth > 0 {
             for child in self.children(parent) {
-                rest.keys -= self.prefixes[child].keys;
-                rest.amount -= self.prefixes[child].amount;
+                rest.subtract(&self.prefixes[child]);
                 if without != Some(child) {
                     self.divide(child, depth - 1, None, list);
                 }
             }
         }
 
-        if rest.keys > 0 {
+        if rest.keys > 0 || rest.amount > 0 {
             list.push(rest);
         }
     }
@@ -225,73 +236,139 @@ impl PrefixSummary {
     }
 }
 
-/// The most recent changes, by prefix.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RecentWrites {
-    /// The number of changes per prefix.
-    pub summary: PrefixSummary,
-    /// The oldest revision included. Some of its changes may not have been counted.
-    pub first_revision: i64,
-    /// The latest revision.
-    pub last_revision: i64,
+/// Where [`KvView::count_space`] continues. The default is the beginning.
+#[derive(Clone, Debug, Default)]
+pub struct SpaceCursor {
+    /// Whether all current keys have been counted, so that `start` is a row of the history.
+    is_in_history: bool,
+    start: Bytes,
 }
 
 impl KvView {
-    /// Adds the size of each key and its latest value to a counter, beginning at the key `start`.
+    /// Adds the sizes of the keys, their values and their old versions to a counter.
     ///
-    /// One call reads about 8 MiB, and returns the key to resume from. The next call may use a
-    /// later view.
+    /// One call reads about 8 MiB, and returns where to resume. The next call may use a later view.
     ///
     /// # Errors
     ///
     /// If the disk fails.
     pub fn count_space(
         &self,
-        start: &[u8],
+        cursor: &SpaceCursor,
         counter: &mut PrefixCounter,
-    ) -> Result<Option<Bytes>, StorageError> {
+    ) -> Result<Option<SpaceCursor>, StorageError> {
+        if cursor.is_in_history {
+            let next = self.count_history(&cursor.start, counter)?;
+            return Ok(next.map(|start| SpaceCursor { is_in_history: true, start }));
+        }
+
         let mut read = 0;
-        for row in self.view.scan(LATEST, start, None, Order::Ascending) {
+        for row in self.view.scan(LATEST, &cursor.start, None, Order::Ascending) {
             let (key, version) = read_latest(row)?;
             if read >= CHUNK_BYTES {
-                return Ok(Some(key));
+                return Ok(Some(SpaceCursor { is_in_history: false, start: key }));
             }
             let bytes = key.len() + version.value_bytes();
             counter.add(&key, bytes as u64);
             read += bytes;
         }
-        Ok(None)
+        Ok(Some(SpaceCursor { is_in_history: true, start: Bytes::new() }))
     }
 
-    /// Counts up to 10,000 of the most recent changes by prefix. Changes before the last compaction
-    /// are excluded.
+    /// Counts the changes after a revision by prefix.
+    ///
+    /// The counts are exact for up to 1,000 revisions with up to 32 changes each. Beyond that, or if
+    /// some of the revisions are compacted, they are estimated from a sample that is spread over all
+    /// stored revisions. [`PrefixUsage::keys`] then counts only the keys in the sample.
     ///
     /// # Errors
     ///
     /// If the disk fails.
-    pub fn recent_writes(&self) -> Result<RecentWrites, StorageError> {
-        let last_revision = self.revision();
-        let first = Change::first_of(self.first_complete_revision()).encode();
+    pub fn writes_after(&self, revision: i64) -> Result<PrefixSummary, StorageError> {
+        // The first change has revision 2.
+        let revision = revision.max(1);
+        let first = self.first_complete_revision().max(revision + 1);
+        let count_from = |first: i64| u64::try_from(self.revision() + 1 - first).unwrap_or(0);
+        let all = count_from(revision + 1);
+        let stored = count_from(first);
+        let samples = stored.min(SAMPLED_REVISIONS);
 
-        let mut first_revision = last_revision;
-        let mut bytes = 0;
-        let mut changes = BTreeMap::<Bytes, u64>::new();
+        let mut changes = BTreeMap::<Vec<u8>, u64>::new();
+        for sample in 0..samples {
+            // A fixed stride would always hit the same one of several clients that take turns.
+            let stratum = slice(stored, samples, sample);
+            let offset =
+                u64::from(crc32c::crc32c(&sample.to_le_bytes())) % (stratum.end - stratum.start);
+            let sampled = first + (stratum.start + offset) as i64;
 
-        for row in self.view.scan(CHANGES, &first, None, Order::Descending).take(MAX_CHANGES) {
-            let (at, row) = row?;
-            let change = ChangeRow::decode(&at, &row)?;
-            first_revision = change.at.main;
-            bytes += change.key.len();
-            *changes.entry(change.key).or_default() += 1;
-            if bytes >= MAX_CHANGED_BYTES {
-                break;
+            let (keys, size) = self.last_changes_of(sampled, SAMPLED_CHANGES / samples)?;
+            let revisions = slice(all, samples, sample);
+            let represented = size.saturating_mul(revisions.end - revisions.start);
+            let read = keys.len() as u64;
+            for (index, key) in (0..).zip(keys) {
+                let share = slice(represented, read, index);
+                *changes.entry(key).or_default() += share.end - share.start;
             }
         }
 
         let mut counter = PrefixCounter::default();
         changes.iter().for_each(|(key, changes)| counter.add(key, *changes));
-        Ok(RecentWrites { summary: counter.finish(), first_revision, last_revision })
+        Ok(counter.finish())
     }
+
+    /// Counts the versions that the changes from the row `start` on have ended, and the deletions
+    /// among those changes. Returns the row to resume from.
+    fn count_history(
+        &self,
+        start: &[u8],
+        counter: &mut PrefixCounter,
+    ) -> Result<Option<Bytes>, StorageError> {
+        let first = Change::first_of(self.compact_revision().max(0) + 1).encode();
+        let mut read = 0;
+        for row in self.view.scan(CHANGES, start.max(&first), None, Order::Ascending) {
+            let (at, row) = row?;
+            if read >= CHUNK_BYTES {
+                return Ok(Some(at));
+            }
+            read += at.len() + row.len();
+
+            let change = ChangeRow::parse(&at, &row)?;
+            if let Some(previous) = change.previous {
+                let tombstone_bytes = if change.is_deletion() { change.key.len() } else { 0 };
+                let bytes = change.key.len() + previous.value_bytes + tombstone_bytes;
+                counter.add_history(change.key, bytes as u64);
+            }
+        }
+        Ok(None)
+    }
+
+    /// The keys of up to `limit` last changes of a revision, and the number of all its changes.
+    fn last_changes_of(
+        &self,
+        revision: i64,
+        limit: u64,
+    ) -> Result<(Vec<Vec<u8>>, u64), StorageError> {
+        let start = Change::first_of(revision).encode();
+        let end = Change::first_of(revision + 1).encode();
+
+        let mut keys = Vec::new();
+        let mut size = 0;
+        for row in
+            self.view.scan(CHANGES, &start, Some(&end), Order::Descending).take(limit as usize)
+        {
+            let (at, row) = row?;
+            let change = ChangeRow::parse(&at, &row)?;
+            size = size.max(u64::from(change.at.sub) + 1);
+            keys.push(change.key[..change.key.len().min(SAMPLED_KEY_BYTES)].to_vec());
+        }
+        Ok((keys, size))
+    }
+}
+
+/// The slice at `index`, if `0..total` is cut into `parts` slices of almost equal length.
+fn slice(total: u64, parts: u64, index: u64) -> Range<u64> {
+    let bound = |index: u64| (u128::from(total) * u128::from(index) / u128::from(parts)) as u64;
+    bound(index)..bound(index + 1)
 }
 
 #[cfg(test)]
@@ -306,7 +383,7 @@ mod tests {
             // Each of these holds slightly more than 0.1 % of the total.
             let amount = if number % 20_000 == 7 { 300 } else { 1 };
             counter.add(format!("/{:03}/{number:06}/key", number / 1000).as_bytes(), amount);
-            assert!(counter.closed.len() <= MAX_PREFIXES);
+            assert!(counter.prefixes.len() <= MAX_PREFIXES);
         }
         let summary = counter.finish();
         assert_eq!((summary.total().keys, summary.total().amount), (all, all + 10 * 299));
@@ -314,5 +391,22 @@ mod tests {
         assert_eq!(list.iter().map(|usage| usage.keys).sum::<u64>(), all, "each key counts once");
         let large = list.iter().filter(|usage| usage.keys == 1 && usage.amount == 300);
         assert_eq!(large.count(), 10);
+    }
+
+    #[test]
+    fn a_prefix_that_grows_slowly_among_many_others_is_found() {
+        let mut counter = PrefixCounter::default();
+        for number in 0..9000 {
+            counter.add(format!("{number}/key").as_bytes(), 25);
+        }
+        for number in 0..200_000 {
+            counter.add_history(format!("other{number}/key").as_bytes(), 1);
+            if number % 500 == 0 {
+                counter.add_history(b"slow/key", 1);
+            }
+        }
+        let summary = counter.finish();
+        let slow = summary.list(1).into_iter().find(|usage| usage.prefix == "slow/");
+        assert!(slow.is_some_and(|slow| (390..=400).contains(&slow.history_bytes)));
     }
 }

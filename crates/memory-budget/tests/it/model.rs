@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use balsa_memory_budget::{Account, Borrower, Limits, Meter, Permit, Pool};
+use balsa_memory_budget::{Account, Borrower, ClientIdentity, Limits, Meter, Permit, Pool};
 use balsa_testkit::Random;
 
 use crate::Request;
@@ -46,6 +46,8 @@ struct Model {
     pools: [Pool; POOLS],
     /// Whether this run forces permits, and so may overdraw the pools.
     forces: bool,
+    /// Whether this run has accounts that share an identity, and sets ceilings.
+    has_identities: bool,
     /// The open accounts. Permits and requests may outlive them.
     accounts: Vec<(Owner, Account)>,
     opened: usize,
@@ -72,6 +74,7 @@ impl Model {
         let borrowers = limits.map(|limits| Borrower { limits, headroom: 40 * random.below(2) });
         let mut model = Model {
             forces: random.one_in(2),
+            has_identities: random.one_in(2),
             random,
             shared,
             limits,
@@ -88,7 +91,10 @@ impl Model {
 
     fn open(&mut self, pool: usize) -> (Owner, Account) {
         self.opened += 1;
-        (Owner { pool, account: self.opened }, self.pools[pool].account())
+        let identity = ClientIdentity::Address([10, 0, 0, self.random.below(2) as u8].into());
+        let is_named = self.has_identities && !self.random.one_in(4);
+        let account = self.pools[pool].weighted_account(is_named.then_some(&identity), 1);
+        (Owner { pool, account: self.opened }, account)
     }
 
     fn step(&mut self) {
@@ -101,6 +107,9 @@ impl Model {
             0 => self.accounts[slot] = self.open(owner.pool),
             1..5 => self.requests.push((owner, amount, Request::new(&account, amount))),
             5..7 => self.try_acquire(owner, &account, amount),
+            7 if self.has_identities && self.random.one_in(2) => {
+                self.pools[owner.pool].set_ceiling(self.random.one_in(2).then_some(amount));
+            }
             7 => self.cancel_request(),
             _ if self.permits.is_empty() => {}
             operation => {
@@ -130,6 +139,7 @@ impl Model {
                 assert_eq!(permit.amount(), amount);
                 self.permits.push((owner, permit));
             }
+            None if self.has_identities => {}
             None => assert!(!is_due && !is_minimum, "{amount} was refused at {usage:?}"),
         }
     }

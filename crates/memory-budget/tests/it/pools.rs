@@ -1,6 +1,6 @@
 //! The rules of fairness and borrowing, one example each.
 
-use balsa_memory_budget::{Borrower, Limits, Meter, Pool};
+use balsa_memory_budget::{Account, Borrower, ClientIdentity, Limits, Meter, Pool};
 
 use crate::Request;
 
@@ -20,6 +20,76 @@ fn accounts_take_turns() {
     assert!(single.is_served() && !flood[0].is_served());
     drop(single);
     assert!(flood[0].is_served() && !flood[1].is_served());
+}
+
+/// Opens this many accounts of one user.
+fn connections(pool: &Pool, user: &str, count: usize) -> Vec<Account> {
+    (0..count).map(|_| pool.account_of(&ClientIdentity::User(user.into()))).collect()
+}
+
+/// Releases one permit after another, and returns the names of the requests as they are served.
+fn order_of_service(mut requests: Vec<(&str, Request)>) -> String {
+    let mut order = Vec::new();
+    while let Some(index) = requests.iter_mut().position(|(_, request)| request.is_served()) {
+        order.push(requests.remove(index).0);
+    }
+    order.join(" ")
+}
+
+#[test]
+fn identities_take_turns_and_so_do_the_accounts_of_each() {
+    let pool = pool(1, 0, 1);
+    let flooder = connections(&pool, "flooder", 3);
+    let quiet = &connections(&pool, "quiet", 1)[0];
+    let accounts = [("a", &flooder[0]), ("b", &flooder[1]), ("c", &flooder[2]), ("quiet", quiet)];
+    let twice = accounts.iter().flat_map(|account| [account, account]);
+    let requests = twice.map(|(name, account)| (*name, Request::new(account, 1))).collect();
+    assert_eq!(order_of_service(requests), "a b quiet c quiet a b c");
+}
+
+#[test]
+fn a_small_request_overtakes_a_large_one_of_its_own_identity() {
+    let pool = pool(100, 0, 100);
+    let user = connections(&pool, "user", 3);
+    let _held = user[0].try_acquire(10);
+    let brief = user[0].try_acquire(80);
+    let mut large = Request::new(&user[1], 100);
+    let mut small = Request::new(&user[2], 20);
+    drop(brief);
+    assert!(small.is_served() && !large.is_served());
+}
+
+#[test]
+fn no_number_of_connections_takes_the_whole_reserve() {
+    let pool = Pool::new(Limits { common: 10, reserve: 100, share: 10, minimum: 5 });
+    let flooder = connections(&pool, "flooder", 200);
+    let hoard =
+        |account| std::iter::from_fn(|| Account::try_acquire(account, 1)).collect::<Vec<_>>();
+    let _held: Vec<_> = flooder.iter().map(hoard).collect();
+    assert_eq!(pool.usage().used, 10 + 50);
+    assert!(connections(&pool, "late", 1)[0].try_acquire(5).is_some());
+}
+
+#[test]
+fn the_ceiling_limits_an_identity_over_all_its_accounts_until_it_is_lifted() {
+    let pool = pool(1000, 1000, 1000);
+    pool.set_ceiling(Some(2));
+    let flooder = connections(&pool, "flooder", 3);
+    let mut flood = [0, 0, 0, 1, 2].map(|account| Some(Request::new(&flooder[account], 1)));
+    let served = |flood: &mut [Option<Request>; 5]| {
+        flood.each_mut().map(|request| request.as_mut().is_some_and(Request::is_served))
+    };
+    assert_eq!(served(&mut flood), [true, true, false, false, false]);
+    assert!(connections(&pool, "quiet", 1)[0].try_acquire(50).is_some());
+
+    flood[0] = None;
+    flood[1] = None;
+    flood[0] = Some(Request::new(&flooder[0], 1));
+    flood[2] = None;
+    assert_eq!(served(&mut flood), [false, false, false, true, true], "its accounts take turns");
+
+    pool.set_ceiling(None);
+    assert_eq!(served(&mut flood), [true, false, false, true, true]);
 }
 
 #[test]

@@ -59,6 +59,7 @@ mod many_watches;
 mod members;
 mod monitor;
 mod monitoring;
+mod neighbours;
 mod networks;
 mod offline;
 mod panics;

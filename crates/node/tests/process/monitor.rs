@@ -73,19 +73,13 @@ async fn any_member_describes_all_also_while_one_is_down() {
         let scanned =
             async || Some(prefixes(endpoint).await).filter(|response| response.space.is_some());
         let response = until("the scan of the keys", scanned).await;
-        let list = |prefixes: Vec<balsa_proto::balsa::monitor::v1::Prefix>| -> Vec<_> {
-            let usage = |prefix: balsa_proto::balsa::monitor::v1::Prefix| {
-                (prefix.prefix, prefix.keys, prefix.amount)
-            };
-            prefixes.into_iter().map(usage).collect()
-        };
-        let writes = response.writes.expect("field is always set");
-        assert_eq!((writes.changes, writes.first_revision, writes.last_revision), (20, 2, 21));
-        assert_eq!(list(writes.prefixes), [("/a/b/".into(), 10, 10), ("/a/c/".into(), 2, 10)]);
         let space = response.space.expect("space usage is available");
-        let names: Vec<_> =
-            space.prefixes.iter().map(|prefix| (&prefix.prefix[..], prefix.keys)).collect();
-        assert_eq!(names, [(&b"/a/b/"[..], 10), (b"/a/c/", 2)]);
+        let names: Vec<_> = space
+            .prefixes
+            .iter()
+            .map(|prefix| (&prefix.prefix[..], prefix.keys, prefix.history_bytes))
+            .collect();
+        assert_eq!(names, [(&b"/a/b/"[..], 10, 0), (b"/a/c/", 2, 88)]);
     }
 
     let down = cluster.others(leader)[0];

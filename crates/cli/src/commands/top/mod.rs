@@ -286,12 +286,17 @@ fn action(key: KeyEvent) -> Option<Action> {
 
 /// The view as JSON. Unknown numbers are `null`.
 fn to_json(cluster: &Cluster, prefixes: &PrefixesResponse) -> Value {
-    let usage = |name: &'static str| move |view: PrefixView| json!({ "prefix": view.prefix, "keys": view.keys, name: view.amount, "part": view.part });
-    let space = rates::space(prefixes).into_iter().map(usage("bytes"));
-    let writes = rates::writes(prefixes, cluster.revisions()).into_iter().map(usage("per_second"));
+    let space = rates::space(prefixes).into_iter().map(|view| {
+        let PrefixView { prefix, keys, amount, history_bytes, part } = view;
+        json!({ "prefix": prefix, "keys": keys, "bytes": amount, "history_bytes": history_bytes, "part": part })
+    });
+    let writes = rates::writes(prefixes).into_iter().map(|view| {
+        json!({ "prefix": view.prefix, "keys": view.keys, "per_second": view.amount, "part": view.part })
+    });
     json!({
         "cluster": format!("{:x}", cluster.id),
         "members": cluster.members.iter().map(member_to_json).collect::<Vec<_>>(),
+        "clients": cluster.clients.iter().map(client_to_json).collect::<Vec<_>>(),
         "space": space.collect::<Vec<_>>(),
         "writes": writes.collect::<Vec<_>>(),
     })
@@ -334,6 +339,7 @@ fn client_to_json(load: &ClientLoad) -> Value {
     json!({
         "address": load.address,
         "user": load.user,
+        "connections": load.connections,
         "watches": load.watches,
         "memory_bytes": load.memory_bytes,
         "per_second": {

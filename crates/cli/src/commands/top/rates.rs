@@ -21,6 +21,8 @@ pub(crate) struct Cluster {
     pub problems: Vec<String>,
     /// Sorted by member ID.
     pub members: Vec<MemberView>,
+    /// The busiest identities of all members, with the heaviest load first.
+    pub clients: Vec<ClientLoad>,
 }
 
 /// A member and its activity.
@@ -91,7 +93,8 @@ impl Rates {
         self.earlier.retain(|id, _| members.iter().any(|member| member.id == *id));
 
         let problems = verdict.problems.into_iter().map(|problem| problem.title).collect();
-        Cluster { id: response.cluster, problems, members }
+        let clients = balsa_health::busiest_clients(&response);
+        Cluster { id: response.cluster, problems, members, clients }
     }
 
     fn member(&mut self, member: Member, lag: Option<u64>) -> MemberView {
@@ -200,25 +203,23 @@ pub(crate) struct PrefixView {
     /// In the space table, the size of the prefix's keys in bytes. In the writes table, their
     /// changes per second, or `None` if the rate is unknown.
     pub amount: Option<f64>,
-    /// The share of the total, from 0 to 1.
+    /// In the space table, the size of the keys' older versions in bytes.
+    pub history_bytes: u64,
+    /// The share of the total, including the history, from 0 to 1.
     pub part: f64,
 }
 
 /// The prefixes that take the most space.
 pub(crate) fn space(response: &PrefixesResponse) -> Vec<PrefixView> {
     let Some(space) = &response.space else { return Vec::new() };
-    views(&space.prefixes, space.bytes, |bytes| Some(bytes as f64))
+    views(&space.prefixes, space.bytes + space.history_bytes, |bytes| Some(bytes as f64))
 }
 
 /// The prefixes that get the most writes.
-///
-/// The server only reports how a sample of recent revisions is distributed over the prefixes. The
-/// rates are estimated by scaling that sample to `revisions`, the cluster's current revisions per
-/// second.
-pub(crate) fn writes(response: &PrefixesResponse, revisions: Option<f64>) -> Vec<PrefixView> {
+pub(crate) fn writes(response: &PrefixesResponse) -> Vec<PrefixView> {
     let Some(writes) = &response.writes else { return Vec::new() };
-    let counted = (writes.last_revision - writes.first_revision + 1) as f64;
-    let rate = |changes| revisions.map(|revisions| changes as f64 / counted * revisions);
+    let seconds = writes.period_ms as f64 / 1e3;
+    let rate = |changes| (seconds > 0.0).then(|| changes as f64 / seconds);
     views(&writes.prefixes, writes.changes, rate)
 }
 
@@ -227,7 +228,8 @@ fn views(prefixes: &[Prefix], all: u64, amount: impl Fn(u64) -> Option<f64>) -> 
         prefix: printable(&prefix.prefix),
         keys: prefix.keys,
         amount: amount(prefix.amount),
-        part: prefix.amount as f64 / all.max(1) as f64,
+        history_bytes: prefix.history_bytes,
+        part: (prefix.amount + prefix.history_bytes) as f64 / all.max(1) as f64,
     };
     prefixes.iter().map(view).collect()
 }

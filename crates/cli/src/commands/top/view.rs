@@ -10,6 +10,7 @@
 //! ```
 
 use std::cmp::{Ordering, Reverse};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use balsa_proto::balsa::monitor::v1::member_status::Role;
@@ -185,7 +186,7 @@ impl Widget for &View {
                 Layout::vertical(parts).areas(prefixes)
             };
             space_table(response).render(left, buffer);
-            writes_table(response, cluster.revisions()).render(right, buffer);
+            writes_table(response).render(right, buffer);
         }
     }
 }
@@ -316,40 +317,35 @@ const CLIENTS: usize = 5;
 
 /// Selects the clients to show.
 ///
-/// The clients are ranked in four ways: by requests, by bytes, by watches and by memory. The first
-/// client of each ranking is selected, then the second of each, and so on. So a client with few
-/// requests is still shown if it has the most bytes or watches.
-fn busiest_clients(cluster: &Cluster) -> Vec<(&MemberView, &ClientLoad)> {
-    let measures: [fn(&ClientLoad) -> u64; 4] = [
-        |load| load.requests_per_second,
-        |load| load.received_bytes_per_second + load.sent_bytes_per_second,
-        |load| load.watches,
-        |load| load.memory_bytes,
-    ];
+/// The heaviest load of requests and traffic comes first. The clients with the most watches and the
+/// most memory are shown too, however few requests they send.
+fn busiest_clients(cluster: &Cluster) -> Vec<&ClientLoad> {
+    let clients = &cluster.clients;
+    let most = |measure: fn(&ClientLoad) -> u64| {
+        let with_some = (0..clients.len()).filter(|rank| measure(&clients[*rank]) > 0);
+        with_some.min_by_key(|rank| Reverse(measure(&clients[*rank])))
+    };
 
-    let responding = cluster.responding();
-    let mut rest: Vec<_> = responding
-        .flat_map(|(member, status)| status.clients.iter().map(move |load| (member, load)))
-        .collect();
-    let mut busiest = Vec::new();
-    for measure in measures.iter().cycle().take(CLIENTS * measures.len()) {
-        rest.sort_by_key(|(_, load)| measure(load));
-        busiest.extend(rest.pop_if(|(_, load)| measure(load) > 0));
+    let mut ranks: BTreeSet<usize> =
+        [most(|load| load.watches), most(|load| load.memory_bytes)].into_iter().flatten().collect();
+    for rank in 0..clients.len() {
+        if ranks.len() < CLIENTS {
+            ranks.insert(rank);
+        }
     }
-
-    busiest.truncate(CLIENTS);
-    busiest.sort_by_key(|(_, load)| Reverse(load.requests_per_second));
-    busiest
+    ranks.into_iter().map(|rank| &clients[rank]).collect()
 }
 
-fn clients_height(clients: &[(&MemberView, &ClientLoad)]) -> usize {
+fn clients_height(clients: &[&ClientLoad]) -> usize {
     if clients.is_empty() { 0 } else { clients.len() + 2 }
 }
 
-fn clients_table(clients: &[(&MemberView, &ClientLoad)]) -> Table<'static> {
-    let row = |(member, load): &(&MemberView, &ClientLoad)| {
-        let names = [load.address.clone(), load.user.escape_debug().to_string(), name(member)];
+fn clients_table(clients: &[&ClientLoad]) -> Table<'static> {
+    let row = |load: &&ClientLoad| {
+        let name = if load.user.is_empty() { &load.address } else { &load.user };
+        let names = [name.escape_debug().to_string(), load.address.clone()];
         let amounts = [
+            number(load.connections as f64),
             number(load.requests_per_second as f64),
             format_size(load.received_bytes_per_second),
             format_size(load.sent_bytes_per_second),
@@ -359,12 +355,11 @@ fn clients_table(clients: &[(&MemberView, &ClientLoad)]) -> Table<'static> {
         Row::new(names.map(Cell::from).into_iter().chain(amounts.map(right)))
     };
 
-    let amounts =
-        ["REQ/s", "IN/s", "OUT/s", "WATCHES", "MEMORY"].map(|title| right(title.to_owned()));
-    let titles =
-        Row::new(["BUSIEST CLIENTS", "USER", "MEMBER"].map(Cell::from).into_iter().chain(amounts));
-    let names = [Constraint::Min(21), Constraint::Fill(1), Constraint::Fill(1)];
-    let widths = names.into_iter().chain([6, 7, 7, 7, 7].map(Constraint::Length));
+    let amounts = ["CONNS", "REQ/s", "IN/s", "OUT/s", "WATCHES", "MEMORY"]
+        .map(|title| right(title.to_owned()));
+    let titles = Row::new(["BUSIEST CLIENTS", "FROM"].map(Cell::from).into_iter().chain(amounts));
+    let widths =
+        [Constraint::Fill(1); 2].into_iter().chain([5, 6, 7, 7, 7, 7].map(Constraint::Length));
     Table::new(clients.iter().map(row), widths).header(titles.style(Style::new().reversed()))
 }
 
@@ -372,35 +367,38 @@ fn space_table(response: &PrefixesResponse) -> Table<'static> {
     let title = match &response.space {
         Some(space) => format!(
             "SPACE BY PREFIX ({}, {} ago)",
-            format_size(space.bytes),
+            format_size(space.bytes + space.history_bytes),
             seconds(Duration::from_millis(space.age_ms))
         ),
         None => "SPACE BY PREFIX (measuring)".to_owned(),
     };
-    prefix_table(title, "SIZE", space(response), |bytes| format_size(bytes as u64))
+    let cells = |view: &PrefixView| {
+        [or_dash(view.amount, size), format_size(view.history_bytes), number(view.keys as f64)]
+    };
+    prefix_table(title, ["CURRENT", "HISTORY", "KEYS"], space(response), cells)
 }
 
-fn writes_table(response: &PrefixesResponse, revisions: Option<f64>) -> Table<'static> {
-    let changes = response.writes.as_ref().map_or(0, |writes| writes.changes);
-    let title = format!("WRITES BY PREFIX (last {changes})");
-    prefix_table(title, "WRITES/s", writes(response, revisions), number)
+fn writes_table(response: &PrefixesResponse) -> Table<'static> {
+    let cells = |view: &PrefixView| [or_dash(view.amount, number)];
+    prefix_table("WRITES BY PREFIX".to_owned(), ["WRITES/s"], writes(response), cells)
 }
 
-fn prefix_table(
+/// A table with each prefix, its share, and the given `columns`.
+fn prefix_table<const N: usize>(
     title: String,
-    amount: &'static str,
+    columns: [&'static str; N],
     prefixes: Vec<PrefixView>,
-    format: impl Fn(f64) -> String,
+    cells: impl Fn(&PrefixView) -> [String; N],
 ) -> Table<'static> {
     let row = |view: PrefixView| {
-        let prefix = if view.prefix.is_empty() { "(no prefix)".to_owned() } else { view.prefix };
         let part = format!("{:.0}%", view.part * 100.0);
-        let cells = [part, or_dash(view.amount, &format), number(view.keys as f64)].map(right);
+        let cells = [part].into_iter().chain(cells(&view)).map(right);
+        let prefix = if view.prefix.is_empty() { "(no prefix)".to_owned() } else { view.prefix };
         Row::new([Cell::from(prefix)].into_iter().chain(cells))
     };
-    let titles = ["SHARE", amount, "KEYS"].map(|title| right(title.to_owned()));
+    let titles = ["SHARE"].into_iter().chain(columns).map(|title| right(title.to_owned()));
     let titles = Row::new([Cell::from(title)].into_iter().chain(titles));
-    let widths = [Constraint::Fill(1), 5.into(), 8.into(), 6.into()];
+    let widths = [Constraint::Fill(1), 5.into()].into_iter().chain([8.into(); N]);
     Table::new(prefixes.into_iter().map(row), widths).header(titles.style(Style::new().reversed()))
 }
 
@@ -486,8 +484,9 @@ mod tests {
             sync_time: Some(Quantiles { p50: 447, p99: 1_048_575 }),
         };
         let client = |n: u64| ClientLoad {
-            address: format!("10.0.0.{n}:40000"),
-            user: "apiserver".to_owned(),
+            address: format!("10.0.0.{n}"),
+            user: if n == 5 { String::new() } else { format!("tenant-{n}") },
+            connections: n + 1,
             requests_per_second: 100 * n,
             received_bytes_per_second: 50_000 * n,
             ..ClientLoad::default()
@@ -509,15 +508,10 @@ mod tests {
             quota_bytes: 0,
             free_disk_bytes: None,
             recent: Some(recent),
-            clients: (1..=6).map(client).chain([watcher]).collect(),
-        };
-        let follower = StatusView {
-            role: Role::Follower,
-            lag: Some(17),
-            recent: None,
             clients: Vec::new(),
-            ..leader.clone()
         };
+        let follower =
+            StatusView { role: Role::Follower, lag: Some(17), recent: None, ..leader.clone() };
         let member = |id, name: &str, status| MemberView {
             id,
             name: name.to_owned(),
@@ -531,10 +525,17 @@ mod tests {
         ];
         let gone = Err("no response within 1000 ms".to_owned());
         let members = vec![member(0x1f, "", gone), full, member(3, "n3", Ok(leader))];
-        let prefix =
-            |prefix: &str, keys, amount| Prefix { prefix: prefix.to_owned().into(), keys, amount };
+        let prefix = |prefix: &str, keys, amount| Prefix {
+            prefix: prefix.to_owned().into(),
+            keys,
+            amount,
+            history_bytes: 0,
+        };
         let space = vec![
-            prefix("/registry/pods/", 1_000_000, 2_000_000_000),
+            Prefix {
+                history_bytes: 1_000_000_000,
+                ..prefix("/registry/pods/", 1_000_000, 2_000_000_000)
+            },
             prefix("/registry/\u{1b}[2J日本/", 200_000, 900_000_000),
             prefix("", 1, 100_000_000),
         ];
@@ -543,6 +544,7 @@ mod tests {
             space: Some(Space {
                 bytes: 3_000_000_000,
                 keys: 1_200_001,
+                history_bytes: 1_000_000_000,
                 age_ms: 12_345,
                 prefixes: space,
             }),
@@ -550,11 +552,13 @@ mod tests {
                 changes: 10_000,
                 first_revision: 113_457,
                 last_revision: 123_456,
+                period_ms: 4000,
                 prefixes: writes,
             }),
         };
+        let clients = (1..=6).rev().map(client).chain([watcher]).collect();
         View {
-            cluster: Some(Cluster { id: 0xabc, problems, members }),
+            cluster: Some(Cluster { id: 0xabc, problems, members, clients }),
             prefixes: Some(prefixes),
             depth: 1,
             is_live: true,
