@@ -205,11 +205,14 @@ impl Archive {
         }
 
         let planned = self.plan_with(snapshots.complete, point, chosen).await;
-        match (planned, snapshots.locked) {
-            (Err(Error::Rejected(why)), Some((_, locked))) => {
+        match (planned, snapshots.locked, snapshots.damaged.last()) {
+            (Err(Error::Rejected(why)), Some((_, locked)), _) => {
                 Err(Error::Key(format!("{locked}. Without that key, {why}")))
             }
-            (planned, _) => planned,
+            (Err(Error::Rejected(why)), None, Some((_, damage))) => {
+                Err(Error::Rejected(format!("{why}; {damage}")))
+            }
+            (planned, ..) => planned,
         }
     }
 

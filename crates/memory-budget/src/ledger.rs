@@ -470,7 +470,8 @@ impl Ledger {
     }
 
     fn is_below_ceiling(&self, identity: usize) -> bool {
-        self.identities[identity].held.sum() < self.ceiling
+        let IdentityState { name, held, .. } = &self.identities[identity];
+        name.is_none() || held.sum() < self.ceiling
     }
 
     /// Returns an account's oldest waiting request, and the amount that it would be granted now.

@@ -160,7 +160,8 @@ impl Pool {
     /// Sets the soft limit for one identity: while its accounts together hold this much, they get no
     /// further permit, even if the pool has room. `None` lifts the limit.
     ///
-    /// An identity that holds nothing can always get a permit.
+    /// An identity that holds nothing can always get a permit. Accounts that were opened without an
+    /// identity have no ceiling.
     pub fn set_ceiling(&self, ceiling: Option<u64>) {
         self.with(|ledger| ledger.set_ceiling(ceiling.unwrap_or(u64::MAX).max(1)));
     }

@@ -142,9 +142,14 @@ impl PrefixCounter {
             let mut bounds: Vec<u64> = self.prefixes.values().map(Counted::upper_bound).collect();
             let (_, &mut median, _) = bounds.select_nth_unstable(MAX_PREFIXES / 2);
             self.max_lost = self.max_lost.max(median);
-            // Keys often arrive in order, and the prefixes of this one may have only just begun.
             self.prefixes.retain(|prefix, counted| {
-                counted.upper_bound() > median || key.starts_with(prefix)
+                if counted.upper_bound() > median {
+                    return true;
+                }
+                // Keys often arrive in order, so the prefixes of this one may have only just begun.
+                // They stay, but like new ones, or their later children could outlive them.
+                counted.max_lost = median;
+                key.starts_with(prefix)
             });
         }
     }
@@ -391,6 +396,24 @@ mod tests {
         assert_eq!(list.iter().map(|usage| usage.keys).sum::<u64>(), all, "each key counts once");
         let large = list.iter().filter(|usage| usage.keys == 1 && usage.amount == 300);
         assert_eq!(large.count(), 10);
+    }
+
+    #[test]
+    fn a_prefix_that_was_spared_is_not_outlived_by_a_later_child() {
+        let mut counter = PrefixCounter::default();
+        let add_many = |counter: &mut PrefixCounter, name: char| {
+            (0..MAX_PREFIXES)
+                .for_each(|number| counter.add(format!("{name}{number:05}/k").as_bytes(), 100));
+        };
+        add_many(&mut counter, 'a');
+        counter.add(b"b/0", 4);
+        counter.add(b"b/c/k", 150);
+        add_many(&mut counter, 'c');
+        counter.add_history(b"b/0", 4);
+
+        let summary = counter.finish();
+        let listed: u64 = summary.list(2).iter().map(|usage| usage.amount).sum();
+        assert_eq!(listed, summary.total().amount);
     }
 
     #[test]

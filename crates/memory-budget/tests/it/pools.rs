@@ -82,6 +82,9 @@ fn the_ceiling_limits_an_identity_over_all_its_accounts_until_it_is_lifted() {
     assert_eq!(served(&mut flood), [true, true, false, false, false]);
     assert!(connections(&pool, "quiet", 1)[0].try_acquire(50).is_some());
 
+    let own = pool.account();
+    assert!([own.try_acquire(5), own.try_acquire(5)].iter().all(Option::is_some));
+
     flood[0] = None;
     flood[1] = None;
     flood[0] = Some(Request::new(&flooder[0], 1));

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use balsa_proto::balsa::monitor::v1::{MembersRequest, TimelineRequest};
 use balsa_proto::etcdserverpb::{Member, StatusRequest};
@@ -110,12 +111,17 @@ impl Findings {
     }
 }
 
+/// Without a quorum, a probe responds only when its read has timed out, by default after 7 seconds.
+const MIN_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// Asks an endpoint for all files.
 pub(super) async fn collect(settings: &Settings, endpoint: &str) -> Findings {
     let page = |path| fetch(settings, endpoint, path, &[StatusCode::OK]);
     // The response of a failed probe says what is wrong.
+    let command_timeout = settings.command_timeout.max(MIN_PROBE_TIMEOUT);
+    let patient = Settings { command_timeout, ..settings.clone() };
     let probe =
-        |path| fetch(settings, endpoint, path, &[StatusCode::OK, StatusCode::SERVICE_UNAVAILABLE]);
+        |path| fetch(&patient, endpoint, path, &[StatusCode::OK, StatusCode::SERVICE_UNAVAILABLE]);
 
     let (mut findings, version, metrics, variables, health, readiness) = tokio::join!(
         call_all(settings, endpoint),

@@ -393,7 +393,7 @@ fn prefix_table<const N: usize>(
     let row = |view: PrefixView| {
         let part = format!("{:.0}%", view.part * 100.0);
         let cells = [part].into_iter().chain(cells(&view)).map(right);
-        let prefix = if view.prefix.is_empty() { "(no prefix)".to_owned() } else { view.prefix };
+        let prefix = if view.prefix.is_empty() { "(other keys)".to_owned() } else { view.prefix };
         Row::new([Cell::from(prefix)].into_iter().chain(cells))
     };
     let titles = ["SHARE"].into_iter().chain(columns).map(|title| right(title.to_owned()));
