@@ -17,7 +17,8 @@ use crate::settings::Settings;
 /// A type-erased future of a command or a request.
 pub(crate) type BoxFuture<'a> = Pin<Box<dyn Future<Output = Result<(), Failure>> + 'a>>;
 
-/// The servers that a command can use.
+/// The servers that a command can use. Clones share the connection and the login.
+#[derive(Clone)]
 pub(crate) struct Servers {
     servers: Arc<grpc::Servers>,
     /// How long a request may take.
@@ -70,6 +71,14 @@ impl Servers {
     /// No server responded before the deadline, or the login failed.
     pub(crate) async fn connect(&self, deadline: Instant) -> Result<Connection, Failure> {
         Ok(self.servers.connect(deadline).await?)
+    }
+
+    /// Connects and logs in within the command timeout.
+    ///
+    /// # Errors
+    /// Those of [`Servers::connect`], for a caller that must tell them apart.
+    pub(crate) async fn log_in(&self) -> Result<(), grpc::CallError> {
+        self.servers.connect(Instant::now() + self.timeout).await.map(drop)
     }
 
     /// Runs a request within the command timeout, retrying on other servers if `kind` allows it.

@@ -203,9 +203,11 @@ impl ClusterState {
             (Kind::AlarmCleared, previous.alarms.difference(&self.alarms)),
             (Kind::AlarmRaised, self.alarms.difference(&previous.alarms)),
         ] {
-            changes.extend(
-                alarms.map(|alarm| event(kind, Some(alarm.member), &alarm.kind.to_string())),
-            );
+            changes.extend(alarms.map(|alarm| {
+                let name =
+                    if alarm.is_fence() { "FENCE".to_owned() } else { alarm.kind.to_string() };
+                event(kind, Some(alarm.member), &name)
+            }));
         }
         changes
     }

@@ -26,8 +26,8 @@ type Kind = [&'static str; 4];
 const NO_SPACE: Kind = [
     "Out of space",
     "out of space",
-    "Reads and deletes still work. Compact the history, delete keys, or enlarge the disk or the \
-     quota.",
+    "Reads and deletes still work. Compact the history, or enlarge the disk or the quota. Deleted \
+     keys free their space only with a compaction.",
     FULL_DISK,
 ];
 const CORRUPT: Kind = [

@@ -98,7 +98,7 @@ pub mod event {
         /// `subject` became a voter, or was removed.
         MemberPromoted = 8,
         MemberRemoved = 9,
-        /// The alarm `detail` of `subject` was raised or cleared.
+        /// The alarm `detail` of `subject` was raised or cleared. For a fence, `detail` is `FENCE`.
         AlarmRaised = 10,
         AlarmCleared = 11,
         /// The reporter is the only member, and started although the end of its log was lost. `detail`
@@ -755,7 +755,7 @@ pub struct SearchRequest {
     /// Search the values as well as the keys.
     #[prost(bool, tag = "7")]
     pub in_values: bool,
-    /// Ignore the case of ASCII letters.
+    /// Ignore the case of letters in UTF-8.
     #[prost(bool, tag = "8")]
     pub ignore_case: bool,
 }

@@ -50,7 +50,7 @@ pub(crate) struct FindArgs {
     #[arg(long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub values: bool,
 
-    /// Ignore the case of ASCII letters.
+    /// Ignore the case of letters.
     #[arg(short, long, value_parser = boolean, num_args = 0..=1, require_equals = true, default_missing_value = "true", default_value = "false")]
     pub ignore_case: bool,
 

@@ -27,6 +27,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use aws_lc_rs::constant_time::verify_slices_are_equal;
+use balsa_client::grpc::CallError;
 use balsa_console::Mode;
 use balsa_proto::balsa::monitor::v1::MembersRequest;
 use balsa_proto::gateway::{GATEWAY_ROUTES, http_status};
@@ -45,7 +46,6 @@ use prost_reflect::{
 use serde::{Serialize, Serializer};
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Mutex;
 use tokio::task::{LocalSet, spawn_local};
 use tokio_stream::StreamExt as _;
 use tonic::client::Grpc;
@@ -56,13 +56,16 @@ use tonic::{Code, Status, Streaming};
 use super::monitor_failure;
 use super::process::ShutdownSignals;
 use crate::args::{ConsoleArgs, GlobalFlags};
-use crate::connection::{Connection, RequestKind, Servers, is_login_error, run_request};
-use crate::failure::{ExitKind, Failure};
+use crate::connection::{Connection, RequestKind, Servers, is_login_error};
+use crate::failure::{ExitKind, Failure, RetryPolicy};
 use crate::settings::Settings;
 use crate::terminal;
 
 /// The HTTP header in which the browser sends the random access key that authorizes each call.
 const KEY_HEADER: &str = "balsa-console-key";
+
+/// A part of the error for a login with a wrong user or password.
+const WRONG_PASSWORD: &str = "authentication failed";
 
 /// The methods that change no data. They are retried on another member, and `--read-only` allows
 /// only these.
@@ -96,11 +99,20 @@ type Body = UnsyncBoxBody<Bytes, Infallible>;
 pub(crate) async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(), Failure> {
     let settings = Settings::resolve(globals)?;
 
-    // Report a wrong address or certificate here, not in the browser.
-    run_request(&settings, &settings.endpoints, RequestKind::Read, async |server| {
-        server.monitor().members(MembersRequest {}).await.map_err(monitor_failure)
-    })
-    .await?;
+    // Report a wrong address, certificate or password here, not in the browser. A login times out
+    // without a quorum, and the page is then needed to say what to do.
+    let mut servers = Servers::new(&settings, &settings.endpoints)?;
+    let lacks_quorum = match servers.log_in().await {
+        Err(CallError::LoginTimedOut(_)) => true,
+        Err(CallError::Login(error)) if error.retry_policy() != RetryPolicy::Never => true,
+        login => login.map(|()| false)?,
+    };
+    if !lacks_quorum {
+        let members = async |server: Connection| {
+            server.monitor().members(MembersRequest {}).await.map_err(monitor_failure)
+        };
+        servers.request(RequestKind::Read, members).await?;
+    }
 
     let cannot_listen = |error: io::Error| {
         Failure::new(ExitKind::Error, format!("cannot listen on 127.0.0.1:{}: {error}", args.port))
@@ -109,7 +121,7 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(),
     let listener = listener.map_err(cannot_listen)?;
     let address = listener.local_addr().map_err(cannot_listen)?;
 
-    let proxy = Rc::new(Proxy::new(settings, args.read_only)?);
+    let proxy = Rc::new(Proxy::new(settings, servers, args.read_only)?);
     let mut signals = ShutdownSignals::receive()?;
 
     terminal::print(format!("http://{address}/console/#key={}\n", proxy.key).as_bytes())?;
@@ -138,18 +150,21 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &ConsoleArgs) -> Result<(),
 
 struct Proxy {
     settings: Settings,
+    /// All browser connections share one login, which stays valid if the quorum is lost.
+    servers: Servers,
     mode: Mode,
     key: String,
     descriptors: DescriptorPool,
 }
 
 impl Proxy {
-    fn new(settings: Settings, is_read_only: bool) -> Result<Proxy, Failure> {
+    fn new(settings: Settings, servers: Servers, is_read_only: bool) -> Result<Proxy, Failure> {
         let mut key = [0; 16];
         aws_lc_rs::rand::fill(&mut key)
             .map_err(|_| Failure::new(ExitKind::Error, "cannot generate a random key"))?;
         Ok(Proxy {
             settings,
+            servers,
             mode: if is_read_only { Mode::ReadOnly } else { Mode::ReadWrite },
             key: format!("{:032x}", u128::from_be_bytes(key)),
             descriptors: DescriptorPool::decode(balsa_proto::FILE_DESCRIPTOR_SET)
@@ -157,16 +172,13 @@ impl Proxy {
         })
     }
 
-    /// Serves one connection from a browser. Each browser connection has its own connection to the
-    /// cluster, which is opened at the first call.
+    /// Serves one connection from a browser.
     async fn serve(self: Rc<Proxy>, socket: TcpStream) {
-        let servers = Servers::new(&self.settings, &self.settings.endpoints);
-        let servers = Mutex::new(servers.expect("the endpoints were parsed at the start"));
         let service = service_fn(|request: Request<Incoming>| async {
             if let Some(page) = self.page(&request) {
                 return Ok::<_, Infallible>(page.map(whole));
             }
-            let response = self.forward(&mut *servers.lock().await, request).await;
+            let response = self.forward(request).await;
             Ok(response.unwrap_or_else(|status| {
                 json_response(http_status(status.code()), whole(error_json(&status).to_string()))
             }))
@@ -188,11 +200,7 @@ impl Proxy {
     }
 
     /// Forwards a call, and returns the response that a member's gateway would send.
-    async fn forward(
-        &self,
-        servers: &mut Servers,
-        request: Request<Incoming>,
-    ) -> Result<Response<Body>, Status> {
+    async fn forward(&self, request: Request<Incoming>) -> Result<Response<Body>, Status> {
         let (head, body) = request.into_parts();
         let key = head.headers.get(KEY_HEADER).map_or(&[][..], |key| key.as_bytes());
         // The page recognizes this message.
@@ -214,7 +222,10 @@ impl Proxy {
         let body = Limited::new(body, self.settings.max_request_bytes.saturating_mul(2));
         let json = body.collect().await.map_err(invalid)?.to_bytes();
         let mut json = serde_json::Deserializer::from_slice(&json);
-        let message = DynamicMessage::deserialize(method.input(), &mut json).map_err(invalid)?;
+        let mut messages = Vec::new();
+        while messages.is_empty() || (method.is_client_streaming() && json.end().is_err()) {
+            messages.push(DynamicMessage::deserialize(method.input(), &mut json).map_err(invalid)?);
+        }
 
         let mut metadata = MetadataMap::new();
         if head.headers.contains_key("grpc-metadata-hasleader") {
@@ -222,7 +233,7 @@ impl Proxy {
         }
         metadata.insert(balsa_proto::STANDBY_METADATA, MetadataValue::from_static("true"));
 
-        let (first, rest) = call(servers, kind, &method, &message, &metadata).await?;
+        let (first, rest) = call(self.servers.clone(), kind, &method, &messages, &metadata).await?;
         if !method.is_server_streaming() {
             let first = first.ok_or_else(|| Status::internal("no response"))?;
             return Ok(json_response(StatusCode::OK, whole(to_json(JsonMessage(&first)))));
@@ -248,33 +259,35 @@ impl Proxy {
     }
 }
 
-/// Calls a method with one request. Returns the first response, and the stream of the remaining
+/// Calls a method with these requests. Returns the first response, and the stream of the remaining
 /// ones.
 async fn call(
-    servers: &mut Servers,
+    mut servers: Servers,
     kind: RequestKind,
     method: &MethodDescriptor,
-    message: &DynamicMessage,
+    requests: &[DynamicMessage],
     metadata: &MetadataMap,
 ) -> Result<(Option<DynamicMessage>, Streaming<DynamicMessage>), Status> {
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
     let attempt = async |server: Connection| {
         let mut grpc = Grpc::new(server).max_decoding_message_size(usize::MAX);
         grpc.ready().await.map_err(|error| Status::from_error(error.into()))?;
-        let request =
-            tonic::Request::from_parts(metadata.clone(), Default::default(), message.clone());
+        let requests = tokio_stream::iter(requests.to_vec());
+        let request = tonic::Request::from_parts(metadata.clone(), Default::default(), requests);
         let path = path.parse().expect("method names are valid in a path");
-        let response = grpc.server_streaming(request, path, DynamicCodec(method.output())).await;
+        let response = grpc.streaming(request, path, DynamicCodec(method.output())).await;
         let mut messages = response?.into_inner();
         Ok((messages.message().await?, messages))
     };
 
-    // A member's own error goes to the page unchanged.
+    // A member's own error goes to the page unchanged, unless it would make the page ask for a
+    // password.
     let rejection = RefCell::new(None);
     let send = async |server| {
         attempt(server).await.map_err(|status: Status| {
             let is_from_member = std::error::Error::source(&status).is_none();
-            rejection.replace(is_from_member.then(|| status.clone()));
+            let is_for_page = is_from_member && !is_login_error(status.message());
+            rejection.replace(is_for_page.then(|| status.clone()));
             Failure::from(status)
         })
     };
@@ -290,11 +303,23 @@ async fn call(
     };
 
     response.map_err(|failure| {
-        if is_login_error(failure.message()) {
-            return Status::unknown("kvctl must log in: start `kvctl console` again with --user");
+        if let Some(rejection) = rejection.take() {
+            return rejection;
         }
-        let why = failure.hint.as_deref().unwrap_or(failure.message());
-        rejection.take().unwrap_or_else(|| Status::new(Code::Unavailable, why))
+        // The page recognizes the beginning of these messages.
+        if is_login_error(failure.message()) {
+            return Status::unknown(
+                "kvctl cannot log in: the cluster needs a user. Start `kvctl console` again with \
+                 `--user`",
+            );
+        }
+        if failure.message().contains(WRONG_PASSWORD) {
+            return Status::unknown(
+                "kvctl cannot log in: its password is no longer accepted. Start `kvctl console` \
+                 again with the new one",
+            );
+        }
+        Status::new(Code::Unavailable, failure.hint.as_deref().unwrap_or(failure.message()))
     })
 }
 

@@ -104,7 +104,7 @@ pub struct Query {
     pub text: Bytes,
     /// Whether to search the values as well as the keys.
     pub in_values: bool,
-    /// Whether to ignore the case of ASCII letters.
+    /// Whether to ignore the case of letters in UTF-8.
     pub ignore_case: bool,
 }
 
@@ -359,21 +359,82 @@ fn charge(memory: &mut Meter, part: &[u8]) -> Result<u64, KvError> {
 /// Finds a substring, in linear time.
 struct Matcher {
     finder: Finder<'static>,
-    /// A buffer for the input in lower case; `None` if case matters.
-    lowered: Option<Vec<u8>>,
+    case: Case,
+    /// A buffer for the input in lower case.
+    lowered: Vec<u8>,
+}
+
+/// The letters whose case a search ignores.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Case {
+    Exact,
+    /// This is much faster, and enough for a text that has only ASCII.
+    Ascii,
+    Unicode,
 }
 
 impl Matcher {
     fn new(query: &Query) -> Matcher {
-        let Query { text, ignore_case, .. } = query;
-        let text = if *ignore_case { text.to_ascii_lowercase() } else { text.to_vec() };
-        Matcher { finder: Finder::new(&text).into_owned(), lowered: ignore_case.then(Vec::new) }
+        let case = match query {
+            Query { ignore_case: false, .. } => Case::Exact,
+            Query { text, .. } if text.is_ascii() => Case::Ascii,
+            _ => Case::Unicode,
+        };
+        let mut lowered = Vec::new();
+        let finder = Finder::new(case.fold(&query.text, &mut lowered)).into_owned();
+        Matcher { finder, case, lowered }
     }
 
     fn find(&mut self, input: &[u8]) -> Option<usize> {
-        let Some(lowered) = &mut self.lowered else { return self.finder.find(input) };
-        input.clone_into(lowered);
-        lowered.make_ascii_lowercase();
-        self.finder.find(lowered)
+        self.finder.find(self.case.fold(input, &mut self.lowered))
+    }
+}
+
+impl Case {
+    /// Returns `input` in lower case, as far as case is ignored. Every letter keeps its position, so
+    /// the few whose lower case has another length stay as they are.
+    fn fold<'a>(self, input: &'a [u8], buffer: &'a mut Vec<u8>) -> &'a [u8] {
+        if self == Case::Exact {
+            return input;
+        }
+        input.clone_into(buffer);
+        buffer.make_ascii_lowercase();
+        if self == Case::Ascii || input.is_ascii() {
+            return buffer;
+        }
+
+        let mut start = 0;
+        for chunk in input.utf8_chunks() {
+            for (at, letter) in
+                chunk.valid().char_indices().filter(|(_, letter)| !letter.is_ascii())
+            {
+                // The detour through upper case unites the two forms of the Greek sigma.
+                let mut lower = letter.to_uppercase().flat_map(char::to_lowercase);
+                if let (Some(lower), None) = (lower.next(), lower.next())
+                    && lower.len_utf8() == letter.len_utf8()
+                {
+                    lower.encode_utf8(&mut buffer[start + at..]);
+                }
+            }
+            start += chunk.valid().len() + chunk.invalid().len();
+        }
+        buffer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_case_of_all_letters_is_ignored_and_positions_stay() {
+        let find = |text: &'static str, ignore_case, input: &[u8]| {
+            Matcher::new(&Query { text: text.into(), in_values: true, ignore_case }).find(input)
+        };
+        let input = [b"\xff", "İẞ ÄRGER ΟΔΟΣ".as_bytes()].concat();
+        assert_eq!(find("ärger", true, &input), Some(7));
+        assert_eq!(find("οδος", true, &input), Some(14));
+        assert_eq!(find("İẞ", true, &input), Some(1));
+        assert_eq!(find("ärger", false, &input), None);
     }
 }
