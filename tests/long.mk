@@ -234,6 +234,7 @@ long-faults:
 # One test at a time, because some of them measure latencies.
 long-console: build simulator
 	@scripts/deps console
+	@scripts/deps firefox
 	CONSOLE_LONG=1 CONSOLE_KEYS=2000000 BALSA_SIM="$(abspath $(SIM))" \
 		BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- --workers=1
 

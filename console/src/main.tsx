@@ -26,18 +26,28 @@ import {
   isConnected,
   isStandby,
   keepPolling,
+  loginObstacle,
   nameOf,
   poll,
   pollError,
   responder,
   toneOf,
 } from "./api/cluster";
-import { call, isReadOnly, needsLogin, takeProxyKey, token } from "./api/transport";
-import { Badge, Empty, Failure, Loading, Note } from "./ui/basics";
+import {
+  call,
+  isProxied,
+  isReadOnly,
+  needsLogin,
+  signOut,
+  takeProxyKey,
+  token,
+} from "./api/transport";
+import { Badge, Empty, Failure, Loading, Note, withCode } from "./ui/basics";
 import { Dialog, Field, dialog, isEditing, toast } from "./ui/dialog";
-import { refresh } from "./ui/query";
+import { duration, sentence } from "./ui/format";
+import { oldestResult, refresh } from "./ui/query";
 import { Route, link, route } from "./ui/route";
-import { Access } from "./views/access";
+import { Access } from "./views/access/access";
 import { Feed } from "./views/feed";
 import { Keys } from "./views/keys/keys";
 import { Leases } from "./views/leases";
@@ -67,7 +77,9 @@ const theme = signal(
   ),
 );
 
-const TOAST_MS = 6000;
+const TOAST_MS = 10_000;
+/** The top bar shows the age of older results. */
+const CURRENT_SECONDS = 5;
 
 const needsLink = computed(() => pollError.value?.kind === "link");
 
@@ -129,20 +141,26 @@ function Connecting() {
 
 /** Says on every view that what it shows may be stale. */
 function Outage() {
-  if (!cluster.value || hasLeader.value || /login|link/.test(pollError.value?.kind ?? ""))
+  const error = pollError.value;
+  if (!cluster.value || hasLeader.value || error?.kind === "login" || error?.kind === "link")
     return null;
   return (
     <Note tone="bad">
       <CloudOff size={18} />
-      {pollError.value ? (
-        <span>
-          <b>No connection:</b> {pollError.value.message}. This page shows what it last received,
-          and keeps trying. <OtherConsoles />
-        </span>
-      ) : (
+      {!error ? (
         <span>
           <b>No leader.</b> Keys are read from this member's own copy, which may be out of date, and
           nothing can be changed.
+        </span>
+      ) : error.kind === "unreachable" && isProxied() ? (
+        <span>
+          <b>No connection:</b> <code>kvctl console</code> has stopped. Start it again, and open the
+          link that it prints. This page shows what it last received.
+        </span>
+      ) : (
+        <span>
+          <b>No connection.</b> {withCode(sentence(error.message))} This page shows what it last
+          received, and keeps trying. {!isProxied() && <OtherConsoles />}
         </span>
       )}
     </Note>
@@ -166,10 +184,8 @@ function StandbyNote() {
 function TopBar() {
   const verdict = !pollError.value && cluster.value?.verdict;
   const { name, Icon } = THEMES[theme.value];
-  const signOut = () => {
-    token.clear();
-    location.reload();
-  };
+  // Each poll redraws this bar.
+  const age = oldestResult();
   return (
     <header class={isEditing.value ? "top editing" : "top"}>
       {verdict && (
@@ -180,6 +196,11 @@ function TopBar() {
       <span class="muted grow">
         {responder.value && <span class="wide-only">Connected to {nameOf(responder.value)}</span>}
       </span>
+      {verdict && age > CURRENT_SECONDS && (
+        <button class="quiet muted wide-only" title="Refresh" onClick={refresh}>
+          Updated {duration(age)} ago
+        </button>
+      )}
       {isReadOnly ? (
         <Badge>Read-only</Badge>
       ) : (
@@ -214,7 +235,6 @@ function TopBar() {
 function Login() {
   const before = cluster.value?.user;
   const signIn = async (form: (name: string) => string) => {
-    token.clear();
     const request = { name: form("name"), password: form("password") };
     token.set((await call<{ token: string }>("/v3/auth/authenticate", request)).token);
     // Another user must not see what is on the page.
@@ -230,6 +250,7 @@ function Login() {
       run={signIn}
       required
     >
+      {loginObstacle.value && <Failure error={loginObstacle.value} />}
       <Field label="User" name="name" initial={before} autoComplete="username" />
       <Field label="Password" name="password" type="password" autoComplete="current-password" />
     </Dialog>
@@ -249,7 +270,8 @@ function Toast() {
 }
 
 function navigate() {
-  takeProxyKey();
+  // A new key comes from a new `kvctl console`, which may have another mode.
+  if (takeProxyKey()) return location.reload();
   route.value = new Route(location.hash);
 }
 
@@ -264,6 +286,7 @@ function applyTheme() {
 effect(applyTheme);
 prefersDark.addEventListener("change", applyTheme);
 addEventListener("hashchange", navigate);
+takeProxyKey();
 navigate();
 keepPolling();
 render(<App />, document.body);

@@ -4,7 +4,7 @@ import { type ChildProcess, execFileSync, spawn } from "node:child_process";
 import { randomInt } from "node:crypto";
 import { createSocket } from "node:dgram";
 import { once } from "node:events";
-import { mkdtempSync, openSync, rmSync, writeFileSync } from "node:fs";
+import { mkdtempSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { connect } from "node:net";
 import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
@@ -67,6 +67,11 @@ export class Sandbox {
     const link = () => output.match(/(http:\S+\/console[^\s,]*)[\s,]/)?.[1];
     await expect.poll(link).toBeDefined();
     return link()!;
+  }
+
+  /** Kills the process that was started last. */
+  killLast() {
+    return kill(this.children.at(-1)!, "SIGKILL");
   }
 
   async stop() {
@@ -154,6 +159,30 @@ export class Cluster extends Sandbox {
     return kill(this.members.get(name)!, "SIGKILL");
   }
 
+  /** The CPU time that a member has used, in seconds. */
+  cpuSeconds(name: string) {
+    const fields = readFileSync(`/proc/${this.members.get(name)!.pid}/stat`, "utf8").split(" ");
+    return (Number(fields[13]) + Number(fields[14])) / 100;
+  }
+
+  /** Freezes a member, whose connections stay open. Returns what wakes it. */
+  hang(name: string) {
+    const member = this.members.get(name)!;
+    member.kill("SIGSTOP");
+    return () => member.kill("SIGCONT");
+  }
+
+  /** The client URL and the peer URL of a member that does not exist yet. */
+  spareUrls() {
+    const port = this.firstPort + 2 * this.names.length;
+    return [port, port + 1].map((port) => `http://127.0.0.1:${port}`);
+  }
+
+  /** A port for `kvctl console`. */
+  get sparePort() {
+    return this.firstPort + SANDBOX_PORTS - 1;
+  }
+
   /** Lets a member run for a fifth of the time, as a CPU quota would. Returns what ends that. */
   throttle(name: string) {
     const member = this.members.get(name)!;
@@ -201,6 +230,21 @@ export class Cluster extends Sandbox {
   getAll(prefix: string): Record<string, string> {
     const { kvs = [] } = JSON.parse(this.kvctl("get", prefix, "--prefix", "-w=json").toString());
     return Object.fromEntries(kvs.map((kv: any) => [atob(kv.key), atob(kv.value ?? "")]));
+  }
+
+  /** Grants a lease, and returns its id as kvctl prints it. */
+  grant(seconds: number) {
+    return this.kvctl("lease", "grant", String(seconds)).toString().split(" ")[1];
+  }
+
+  /** Calls the JSON API of the first member, without a user. */
+  async post(path: string, request: object) {
+    const response = await fetch(this.url() + path, {
+      method: "POST",
+      body: JSON.stringify(request),
+    });
+    expect(response.status, path).toBe(200);
+    return response.json();
   }
 
   revision(): number {

@@ -1,14 +1,21 @@
 // The page under test. Every test fails if a script fails, the browser reports an error, or a request
 // goes to another origin.
 
-import { readFileSync } from "node:fs";
+import { mkdirSync, readFileSync, readdirSync, statSync } from "node:fs";
+import { resolve } from "node:path";
 import { test as base, type Page, expect } from "@playwright/test";
 import axe from "axe-core";
 import { Cluster, type Setup } from "./cluster";
 
 export { expect };
 
+const DOWNLOADS = resolve(`test-results/downloads-${process.pid}`);
+
 export const test = base.extend<{ ui: Console; start: (setup?: Setup) => Promise<Cluster> }>({
+  launchOptions: [
+    ({ launchOptions }, use) => use({ ...launchOptions, downloadsPath: DOWNLOADS }),
+    { scope: "worker" },
+  ],
   ui: async ({ page }, use) => {
     const ui = new Console(page);
     await use(ui);
@@ -27,11 +34,18 @@ export class Console {
   readonly faults: string[] = [];
   /** Browsers log an error for every failed request, even one that the page expects. */
   expectsRejections = false;
+  /** How often the browser has asked before leaving the page. The answer is to stay. */
+  unloadWarnings = 0;
   private origin = "";
 
   constructor(readonly page: Page) {
     page.on("pageerror", (error) => this.faults.push(String(error.stack)));
-    page.on("dialog", (dialog) => this.faults.push(`a script opened: ${dialog.message()}`));
+    page.on("dialog", (dialog) => {
+      if (dialog.type() !== "beforeunload")
+        return this.faults.push(`a script opened: ${dialog.message()}`);
+      this.unloadWarnings++;
+      dialog.dismiss();
+    });
     page.on("console", (message) => {
       const isExpected =
         this.expectsRejections && message.text().startsWith("Failed to load resource");
@@ -44,13 +58,18 @@ export class Console {
     });
   }
 
-  /** Opens a member's console, or a link of `kvctl console`, and signs in if a user is given. */
-  async open(url: string, user?: string) {
+  /** Loads a page, without waiting for a view. */
+  async visit(url: string) {
     // The page of another member would go on polling that one until it is replaced.
     if (this.origin !== new URL(url).origin) await this.page.goto("about:blank");
     this.origin = new URL(url).origin;
-    this.expectsRejections ||= user !== undefined;
     await this.page.goto(url);
+  }
+
+  /** Opens a member's console, or a link of `kvctl console`, and signs in if a user is given. */
+  async open(url: string, user?: string) {
+    this.expectsRejections ||= user !== undefined;
+    await this.visit(url);
     if (user) await this.submit("Sign in", { User: user, Password: "pw" });
     await expect(this.page.getByRole("heading", { level: 1 })).toBeVisible();
   }
@@ -106,10 +125,19 @@ export class Console {
     else await expect(this.page.getByRole("dialog")).toHaveCount(0);
   }
 
-  /** Returns the file that an action downloads. */
-  async download(action: () => Promise<unknown>) {
-    const [download] = await Promise.all([this.page.waitForEvent("download"), action()]);
-    return readFileSync(await download.path());
+  /** Returns the file that an action saves. Firefox has no event for it, so look at the disk. */
+  async download(action: () => Promise<unknown>, leastBytes = 1) {
+    mkdirSync(DOWNLOADS, { recursive: true });
+    const before = readdirSync(DOWNLOADS);
+    await action();
+    let path = "";
+    await expect(() => {
+      const added = readdirSync(DOWNLOADS).filter((name) => !before.includes(name));
+      expect(added).toEqual([expect.not.stringMatching(/\.(part|crdownload)$/)]);
+      path = resolve(DOWNLOADS, added[0]);
+      expect(statSync(path).size).toBeGreaterThanOrEqual(leastBytes);
+    }).toPass({ timeout: 60_000 });
+    return readFileSync(path);
   }
 
   chooseFile(buffer: Buffer) {

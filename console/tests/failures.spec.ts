@@ -1,6 +1,7 @@
 // Members fail while the page is open.
 
 import { readFileSync } from "node:fs";
+import { REMEDIES } from "../src/ui/remedies";
 import { Sandbox } from "./cluster";
 import { expect, test } from "./console";
 
@@ -33,10 +34,8 @@ test("the page follows the loss of the leader, of the quorum and of the connecte
   await ui.click("Cancel", ui.dialog);
   await ui.go("/");
   await expect(ui.card("Health")).toContainText("No quorum");
-  await expect(page.getByRole("link", { name: "How to fix this" }).first()).toHaveAttribute(
-    "href",
-    /lost-quorum/,
-  );
+  await page.getByText("How to fix this").first().click();
+  await expect(page.getByText("--force-new-cluster")).toBeVisible();
   await expect(ui.main).toContainText("may be out of date");
   await ui.checkAccessibility();
   await page.screenshot({ path: test.info().outputPath("no-quorum.png") });
@@ -114,16 +113,17 @@ test("a member without room is named, although the cluster takes puts", async ({
 
 test("an alarm is explained, and can be cleared", async ({ ui, start }) => {
   const cluster = await start({ members: 1 });
-  const post = (path: string, body: object) =>
-    fetch(cluster.url() + path, { method: "POST", body: JSON.stringify(body) });
-  const { header } = await (await post("/v3/maintenance/status", {})).json();
-  await post("/v3/maintenance/alarm", {
+  const { header } = await cluster.post("/v3/maintenance/status", {});
+  await cluster.post("/v3/maintenance/alarm", {
     action: "ACTIVATE",
     memberID: header.member_id,
     alarm: "NOSPACE",
   });
   await ui.open(cluster.url());
   await expect(ui.card("Health")).toContainText("NOSPACE alarm, so the cluster rejects puts");
+  await expect(ui.card("Health")).toContainText(
+    "Deleted keys free their space only with a compaction",
+  );
   await expect(ui.card("Events")).toContainText("NOSPACE was raised for n1");
   await ui.go("/members");
   await ui.edit();
@@ -131,6 +131,68 @@ test("an alarm is explained, and can be cleared", async ({ ui, start }) => {
   await ui.submit("Clear");
   await ui.go("/");
   await expect(ui.card("Health")).toContainText("Healthy");
+
+  cluster.kvctl("fence");
+  await expect(ui.card("Events")).toContainText("The cluster was fenced");
+  await expect(ui.card("Events")).not.toContainText("CORRUPT");
+});
+
+test("every problem has its remedy in the page", () => {
+  const source = (name: string) => readFileSync(`../crates/health/src/${name}.rs`, "utf8");
+  const pagesIn = (name: string) => source(name).match(/(?<=")[\w/-]+\.md(#[\w-]+)?(?=")/g)!;
+  const pages = [...pagesIn("cluster"), ...pagesIn("member").map((page) => `operations/${page}`)];
+  expect([...new Set(pages)].sort()).toEqual(Object.keys(REMEDIES).sort());
+});
+
+test("without a quorum, a login and kvctl console say what to do", async ({ ui, page, start }) => {
+  const cluster = await start({ members: 3, hasUsers: true });
+  const leader = cluster.leader();
+  const survivor = cluster.names.find((name) => name !== leader)!;
+  ui.expectsRejections = true;
+  await ui.open(await cluster.proxy("--command-timeout=3s"));
+  for (const name of cluster.names.filter((name) => name !== survivor)) await cluster.kill(name);
+  await expect(ui.card("Health")).toContainText("No quorum");
+  await expect(ui.card("Members").locator(ui.row(leader))).toContainText("Unreachable");
+
+  // It starts although it cannot log in.
+  await ui.visit(await cluster.proxy("--command-timeout=3s"));
+  await expect(ui.main).toContainText("No quorum");
+  await expect(page.getByText("How to fix this")).toBeVisible();
+
+  await ui.visit(cluster.url(survivor));
+  await ui.dialog.getByText("How to fix this").click();
+  await expect(ui.dialog).toContainText("balsa inspect");
+  cluster.restart(leader);
+  await expect(ui.dialog).not.toContainText("No quorum");
+  await ui.submit("Sign in", { User: "root", Password: "pw" });
+});
+
+test("kvctl console says that its password is outdated, or that it has stopped", async ({
+  ui,
+  page,
+  start,
+}) => {
+  const cluster = await start({ members: 1, hasUsers: true });
+  const port = `--port=${cluster.sparePort}`;
+  ui.expectsRejections = true;
+  await ui.open(await cluster.proxy(port, "--read-only"));
+  await expect(page.getByText("Read-only")).toBeVisible();
+  await cluster.killLast();
+  await expect(ui.main).toContainText("kvctl console has stopped");
+
+  // Only the fragment of the URL changes.
+  await page.goto(await cluster.proxy(port, "--user=ann:pw"));
+  await expect(page.getByRole("switch", { name: "Editing" })).toBeVisible();
+  await ui.go("/keys");
+  const { token } = await cluster.post("/v3/auth/authenticate", { name: "root", password: "pw" });
+  const body = JSON.stringify({ name: "ann", password: "new" });
+  await fetch(`${cluster.url()}/v3/auth/user/changepw`, {
+    method: "POST",
+    headers: { authorization: token },
+    body,
+  });
+  await expect(ui.main).toContainText("password is no longer accepted");
+  await expect(page.getByRole("dialog")).toHaveCount(0);
 });
 
 test("a read replica that is down does not endanger the cluster", async ({ ui, page }) => {

@@ -15,9 +15,9 @@ const VIEWS = {
   search: ["/search?q=db.internal", "5 matches"],
   feed: ["/feed?prefix=/jobs/", "Created"],
   leases: ["/leases", "30 s"],
-  access: ["/access", "/jobs/*"],
+  access: ["/access", "the prefix /jobs/"],
   members: ["/members", "Make leader"],
-  overview: ["/", "/registry/pods/"],
+  overview: ["/", " keys, "],
 };
 
 /** With this variable, the demo first runs for that many polls, to fill the charts. */
@@ -37,7 +37,7 @@ test.afterAll(() => sandbox.stop());
 
 test("the first page loads at most 150 KB", async ({ ui, page }) => {
   await ui.open(url);
-  await expect(ui.card("Most space")).toContainText("/registry/");
+  await expect(ui.card("Most space")).toContainText("keys");
   const bytes = await page.evaluate(() => {
     const entries = ["navigation", "resource"].flatMap((type) =>
       performance.getEntriesByType(type),
@@ -56,6 +56,7 @@ const LOOKS = [
   ["light", "light", 1360],
   ["dark", "dark", 1360],
   ["phone", "light", 375],
+  ["phone-dark", "dark", 375],
 ] as const;
 
 for (const [index, [look, colorScheme, width]] of LOOKS.entries()) {
@@ -71,7 +72,15 @@ for (const [index, [look, colorScheme, width]] of LOOKS.entries()) {
       expect
         .soft(await page.evaluate(() => document.documentElement.scrollWidth), name)
         .toBeLessThanOrEqual(width);
-      if (LONG) await page.screenshot({ path: `test-results/screenshots/${name}-${look}.png` });
+      const cutOff = await page
+        .locator(".scroll")
+        .evaluateAll((all) =>
+          all.filter((one) => one.scrollWidth > one.clientWidth).map((one) => one.ariaLabel),
+        );
+      expect.soft(cutOff, name).toEqual([]);
+      if (!LONG) return;
+      await page.screenshot({ path: `test-results/screenshots/${name}-${look}.png` });
+      await page.screenshot({ path: `test-results/whole/${name}-${look}.png`, fullPage: true });
     };
     for (const [name, [route, text]] of views) {
       await ui.go(route);
@@ -83,5 +92,19 @@ for (const [index, [look, colorScheme, width]] of LOOKS.entries()) {
     await ui.click("Edit");
     await ui.click("Format JSON", ui.dialog);
     await check("editor");
+    await ui.click("Cancel", ui.dialog);
+
+    const dialogs = [
+      ["undelete", "/keys?prefix=/jobs/", "Undelete", /deletion/],
+      ["add-member", "/members", "Add a member", "Peer URL"],
+      ["enable", "/access", "Turn it on", "Password again"],
+    ] as const;
+    for (const [name, route, button, text] of dialogs.filter((_, at) => LONG || at === index)) {
+      await ui.go(route);
+      await ui.click(button);
+      await expect(ui.dialog).toContainText(text);
+      await check(name);
+      await ui.click("Cancel", ui.dialog);
+    }
   });
 }

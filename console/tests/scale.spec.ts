@@ -8,6 +8,8 @@ const KEYS = Number(process.env.CONSOLE_KEYS ?? 0);
 const BATCH = KEYS ? 2000 : 200;
 /** A step of a search examines 4 MiB, so the few keys of the short form need large values. */
 const PADDING = KEYS ? "" : "x".repeat(4500);
+/** How long the CPU time of a member is measured. */
+const MEASURED_SECONDS = 20;
 
 const name = (n: number) => String(n).padStart(7, "0");
 
@@ -107,3 +109,53 @@ test("levels are paged, and a search can be stopped", async ({ ui, page, browser
     expect.soft(times.get(level)).toBeLessThan(5 * base);
   }
 });
+
+test(
+  "every page of a large store is quick, and an open tab is cheap",
+  { tag: "@long" },
+  async ({ ui, page, start }) => {
+    test.setTimeout(30 * 60_000);
+    const cluster = await start({ members: 1, flags: [`--max-txn-ops=${BATCH}`] });
+    await fill(cluster, KEYS || 1000);
+    for (let first = 0; first < 10_000; first += 100) {
+      await Promise.all(
+        Array.from({ length: 100 }, () => cluster.post("/v3/lease/grant", { TTL: 3600 })),
+      );
+    }
+    for (let n = 0; n < 1000; n++) {
+      await cluster.post("/v3/auth/user/add", { name: `user${n}`, options: { no_password: true } });
+    }
+    /** The share of a core that the member uses during the next seconds. */
+    const load = async () => {
+      const before = cluster.cpuSeconds("n1");
+      await page.waitForTimeout(1000 * MEASURED_SECONDS);
+      return (cluster.cpuSeconds("n1") - before) / MEASURED_SECONDS;
+    };
+    // The member first digests the writes.
+    await load();
+    const idle = await load();
+
+    await ui.open(`${cluster.url()}/console/#/members`);
+    for (const [route, text] of [
+      ["/keys?prefix=wide/", name(99)],
+      [`/keys?key=wide/${name(7)}&tab=history`, "Created"],
+      ["/search?q=wide/00000", "100 matches"],
+      ["/feed?prefix=wide/", "Live"],
+      ["/leases", "10,000 leases"],
+      ["/access", "user0"],
+      ["/members", "Leader"],
+      ["/", "Busiest clients"],
+    ]) {
+      const began = Date.now();
+      await ui.go(route);
+      await ui.main.getByText(text).first().waitFor();
+      const took = Date.now() - began;
+      const cost = (await load()) - idle;
+      console.log(
+        `${route}: usable after ${took} ms, costs ${(100 * cost).toFixed(1)} % of a core`,
+      );
+      expect.soft(took, route).toBeLessThan(2000);
+      expect.soft(cost, route).toBeLessThan(0.02);
+    }
+  },
+);

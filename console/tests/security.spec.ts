@@ -47,9 +47,8 @@ test("hostile keys and values are shown, and survive an edit and an export", asy
         .poll(() => ui.value.evaluate((pre) => pre.textContent.length))
         .toBeGreaterThanOrEqual(size);
     }
-    expect((await ui.download(() => ui.click("Download"))).toString("latin1") === all[key]).toBe(
-      true,
-    );
+    const saved = await ui.download(() => ui.click("Download"), Math.min(all[key].length, 1));
+    expect(saved.toString("latin1") === all[key]).toBe(true);
     await ui.click("Edit");
     // Typing makes the page read the text area back.
     await ui.dialog.getByLabel("Value").press("Control+End");
@@ -93,7 +92,7 @@ test("a user with one prefix works there, and learns nothing about other keys", 
     "hidden/x": "note",
     ...Object.fromEntries(others),
   });
-  const lease = cluster.kvctl("lease", "grant", "600").toString().split(" ")[1];
+  const lease = cluster.grant(600);
   cluster.kvctl("put", "team/hidden/leased", "", `--lease=${lease}`);
   const responses: Promise<string>[] = [];
   page.on("requestfinished", (request) => {
@@ -146,7 +145,7 @@ test("a user with one prefix works there, and learns nothing about other keys", 
     `/leases?id=${lease}`,
   ]) {
     await ui.go("/access");
-    await expect(ui.card("Roles")).toContainText("Read and write team/a/*");
+    await expect(ui.card("Roles")).toContainText("Read and write the prefix team/a/");
     await ui.go(route);
     await expect(ui.main, route).toContainText("No permission");
   }

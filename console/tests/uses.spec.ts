@@ -156,7 +156,8 @@ for (const [way, setup] of Object.entries(WAYS)) {
       await expect(ui.value).toHaveText("mine again");
       await ui.click("Delete");
       cluster.put({ "edit/key": "theirs again" });
-      await ui.submit("Delete", {}, "Somebody else has changed this key");
+      await ui.submit("Delete", {}, "This has changed in the meantime");
+      await expect(ui.dialog.locator("ins")).toHaveText("theirs again");
       await ui.click("Cancel", ui.dialog);
       await ui.go("/keys?prefix=edit/");
       await ui.click("Delete all");
@@ -189,14 +190,14 @@ for (const [way, setup] of Object.entries(WAYS)) {
     });
 
     test("a leased key keeps its lease, and the lease is revoked", unary, async ({ ui, page }) => {
-      const lease = cluster.kvctl("lease", "grant", "600").toString().split(" ")[1];
+      const lease = cluster.grant(600);
       cluster.kvctl("put", "leased", "1", `--lease=${lease}`);
       await ui.edit();
       await ui.go("/keys?key=leased");
       await ui.click("Edit");
       await ui.submit("Save", { Value: "2" });
       await ui.go("/leases");
-      await page.getByRole("link", { name: lease.replace(/^0+/, "") }).click();
+      await page.getByRole("link", { name: lease }).click();
       await expect(page.getByRole("link", { name: "leased" })).toBeVisible();
       await ui.click("Revoke");
       await expect(ui.dialog).toContainText("1 key");
@@ -216,19 +217,23 @@ for (const [way, setup] of Object.entries(WAYS)) {
         await ui.click("Grant permission", ui.card("Roles").getByRole("row", { name: "readers" }));
         await ui.submit("Grant", { Prefix: "docs/" });
         await ui.click("Add user");
-        await ui.submit("Add", { Name: "bob", Password: "pw" });
+        await ui.submit("Add", { Name: "bob", Password: "pw", "Password again": "pw" });
         await ui.click("Grant role", ui.row("bob"));
         await ui.dialog.getByRole("combobox").selectOption("readers");
         await ui.submit("Grant");
         expect(cluster.kvctl("user", "get", "bob", "--detail").toString()).toContain(
           "prefix docs/",
         );
-        await ui.click("Revoke the permission on docs/* from readers");
+        await ui.click("Revoke all access to the prefix docs/ from readers");
         await ui.submit("Revoke");
         expect(cluster.kvctl("role", "get", "readers").toString()).not.toContain("docs/");
         ui.expectsRejections = true;
         await ui.click("Add user");
-        await ui.submit("Add", { Name: "bob", Password: "pw" }, "user name already exists");
+        await ui.submit(
+          "Add",
+          { Name: "bob", Password: "pw", "Password again": "pw" },
+          "user name already exists",
+        );
       },
     );
 

@@ -25,7 +25,15 @@ export interface Verdict {
   summary: string;
   tolerance?: string;
   can_serve?: boolean;
-  problems?: { title: string; advice: string; remedy: string }[];
+  problems?: Problem[];
+}
+
+export interface Problem {
+  title: string;
+  advice: string;
+  /** A page of the manual. */
+  remedy: string;
+  member?: string;
 }
 
 export interface Standby {
@@ -80,6 +88,9 @@ export const cluster = signal<Cluster>();
 /** Why the last poll failed. */
 export const pollError = signal<ApiError>();
 
+/** Why nobody can log in at the moment. */
+export const loginObstacle = signal<Error>();
+
 /** The member that responds to this page. */
 export const responder = computed(() =>
   cluster.value?.members.find((member) => member.id === cluster.value!.responder),
@@ -111,8 +122,20 @@ export function wasAsked(member: Member, { members, responder }: Cluster): boole
 /** Polls for as long as the page is open. */
 export async function keepPolling() {
   for (;;) {
-    if (!needsLogin.value && !(document.hidden && cluster.value)) await poll();
+    if (!(document.hidden && cluster.value)) await (needsLogin.value ? pollLogin() : poll());
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));
+  }
+}
+
+/** Finds out whether a login is still needed, and whether it could succeed. Anybody may ask that. */
+async function pollLogin() {
+  try {
+    const signal = AbortSignal.timeout(POLL_TIMEOUT_MS);
+    const { enabled } = await call<{ enabled?: boolean }>("/v3/auth/status", {}, { signal });
+    loginObstacle.value = undefined;
+    if (!enabled) needsLogin.value = false;
+  } catch (error) {
+    loginObstacle.value = error as Error;
   }
 }
 

@@ -2,7 +2,7 @@
 
 import { type Bytes, EMPTY, fromBase64, prefixEnd, toBase64 } from "./bytes";
 import { hasLeader, int, responder } from "./cluster";
-import { call, isReadOnly, stream } from "./transport";
+import { ApiError, Code, call, isReadOnly, silence, stream } from "./transport";
 
 /** A version of a key, or a deletion, whose `version` is 0. */
 export interface Version {
@@ -45,10 +45,17 @@ export interface Change {
   expected: number;
   /** `null` deletes the key. */
   value: Bytes | null;
+  /** The lease of a key that does not exist yet. */
+  lease?: string;
 }
 
 /** A message in the gateway's JSON. */
 type Json = any;
+
+/** How many children of a directory are a page. */
+const PAGE_SIZE = 100;
+/** How long a watch may be silent before it has caught up. */
+const WATCH_TIMEOUT_MS = 4000;
 
 /** Calls a method that changes something. */
 export function write<T = Json>(path: string, request: object): Promise<T> {
@@ -65,19 +72,23 @@ export function rangeOf(prefix: Bytes) {
   return { key: toBase64(prefix || ("\0" as Bytes)), range_end: toBase64(prefixEnd(prefix)) };
 }
 
+/** A page of a directory. The server ends its page early if it has skipped many deleted keys. */
 export async function list(prefix: Bytes, start: Bytes, revision: number, signal?: AbortSignal) {
-  const request = { prefix: toBase64(prefix), start: toBase64(start), revision };
-  const page = await read("/balsa/v1/monitor/list", request, signal);
   const childOf = ({ key, keys, version }: Json): Child => ({
     key: fromBase64(key),
     keys: int(keys),
     version: version && versionOf(version),
   });
-  return {
-    items: (page.children ?? []).map(childOf) as Child[],
-    next: page.next ? fromBase64(page.next) : undefined,
-    keys: int(page.keys),
-  };
+  const items: Child[] = [];
+  for (;;) {
+    const limit = PAGE_SIZE - items.length;
+    const request = { prefix: toBase64(prefix), start: toBase64(start), revision, limit };
+    const page = await read("/balsa/v1/monitor/list", request, signal);
+    items.push(...(page.children ?? []).map(childOf));
+    start = fromBase64(page.next);
+    if (!start || items.length >= PAGE_SIZE)
+      return { items, next: start || undefined, keys: int(page.keys) };
+  }
 }
 
 /** The revisions that can be read. */
@@ -147,8 +158,10 @@ export async function getPage(
   return { kvs, count: int(page.count), latest: int(page.header.revision) };
 }
 
+/** The number of keys with a prefix, and the revision that has that many. */
 export async function count(prefix: Bytes, signal: AbortSignal) {
-  return int((await read("/v3/kv/range", { ...rangeOf(prefix), count_only: true }, signal)).count);
+  const range = await read("/v3/kv/range", { ...rangeOf(prefix), count_only: true }, signal);
+  return { keys: int(range.count), revision: int(range.header.revision) };
 }
 
 /** Applies all changes, or none if any key has changed. Existing keys keep their leases. */
@@ -158,35 +171,123 @@ export async function commit(changes: Change[]): Promise<boolean> {
     target: "MOD",
     mod_revision: expected,
   }));
-  const success = changes.map(({ key, expected, value }) =>
+  const success = changes.map(({ key, expected, value, lease }) =>
     value === null
       ? { request_delete_range: { key: toBase64(key) } }
-      : { request_put: { key: toBase64(key), value: toBase64(value), ignore_lease: expected > 0 } },
+      : {
+          request_put: {
+            key: toBase64(key),
+            value: toBase64(value),
+            lease,
+            ignore_lease: expected > 0,
+          },
+        },
   );
   return (await write("/v3/kv/txn", { compare, success })).succeeded === true;
 }
 
-/** Returns the number of deleted keys. */
-export async function deletePrefix(prefix: Bytes) {
-  return int((await write("/v3/kv/deleterange", rangeOf(prefix))).deleted);
+/** Returns the number of deleted keys, or `undefined` if a key was written after `revision`. */
+export async function deletePrefix(prefix: Bytes, revision: number) {
+  const compare = [
+    { ...rangeOf(prefix), target: "MOD", result: "LESS", mod_revision: revision + 1 },
+  ];
+  const success = [{ request_delete_range: rangeOf(prefix) }];
+  const { succeeded, responses } = await write("/v3/kv/txn", { compare, success });
+  return succeeded ? int(responses[0].response_delete_range.deleted) : undefined;
+}
+
+/** A lease's time in seconds, with its keys if they are wanted. `remaining` is -1 once it has ended. */
+export async function timeToLive(ID: string, keys: boolean, signal?: AbortSignal) {
+  const lease = await call<Json>("/v3/lease/timetolive", { ID, keys }, { signal });
+  return {
+    id: ID,
+    remaining: int(lease.TTL),
+    granted: int(lease.grantedTTL),
+    keys: ((lease.keys ?? []) as string[]).map((key) => fromBase64(key)),
+  };
 }
 
 export interface Event extends Version {
   key: Bytes;
 }
 
-/** Yields the changes under a prefix from a revision on, without their values, until it fails. */
-export async function* watch(prefix: Bytes, start: number, signal: AbortSignal) {
-  const create_request = { ...rangeOf(prefix), start_revision: start, fragment: true };
-  for await (const update of stream<Json>("/v3/watch", { create_request }, { signal })) {
-    const events: Event[] = (update.events ?? []).map(({ kv }: Json) => ({
-      ...versionOf(kv),
-      key: fromBase64(kv.key),
-      size: kv.value ? (kv.value.length / 4) * 3 - kv.value.slice(-2).split("=").length + 1 : 0,
-    }));
-    const compacted = int(update.compact_revision);
-    yield { events, compacted, rejection: update.cancel_reason as string | undefined };
+/** What a watch has learned. All changes up to `revision` have been delivered or declared lost. */
+export interface Update {
+  revision: number;
+  /** The events of whole revisions. */
+  events: Event[];
+  /** Whether changes up to `revision` were compacted before they arrived. */
+  isLost?: boolean;
+  /** Whether `revision` is the member's latest. */
+  isCurrent?: boolean;
+}
+
+export interface WatchOptions {
+  prefix: Bytes;
+  /** The last revision that is known already. */
+  after: number;
+  onlyDeletions?: boolean;
+  /** How long the watch goes on once it has caught up. */
+  lingerMs: number;
+}
+
+/**
+ * Yields the changes under a prefix, without their values. A browser cannot ask for progress on an
+ * open stream, so the watch ends soon after it has caught up, and its caller opens the next one.
+ */
+export async function* watch(options: WatchOptions, signal: AbortSignal): AsyncGenerator<Update> {
+  const { prefix, after, onlyDeletions, lingerMs } = options;
+  const filters = onlyDeletions ? ["NOPUT"] : [];
+  const create_request = { ...rangeOf(prefix), start_revision: after + 1, fragment: true, filters };
+  const requests = [{ create_request }, { progress_request: {} }];
+  const ending = new AbortController();
+  let timer = setTimeout(() => ending.abort(), WATCH_TIMEOUT_MS);
+  let isCurrent = false;
+  let events: Event[] = [];
+
+  try {
+    const either = { signal: AbortSignal.any([signal, ending.signal]) };
+    for await (const message of stream<Json>("/v3/watch", requests, either)) {
+      if (message.cancel_reason) {
+        const isDenied = /permission denied/.test(message.cancel_reason);
+        throw new ApiError(isDenied ? Code.denied : 2, message.cancel_reason);
+      }
+      if (message.compact_revision) {
+        yield { revision: int(message.compact_revision) - 1, events: [], isLost: true };
+        return;
+      }
+
+      // A watch that begins in the future gets no progress, and has nothing to catch up with.
+      const latest = int(message.header.revision);
+      const hasCaughtUp = message.created ? latest <= after : !message.events;
+      if (!isCurrent) {
+        clearTimeout(timer);
+        timer = setTimeout(() => ending.abort(), hasCaughtUp ? lingerMs : WATCH_TIMEOUT_MS);
+        isCurrent = hasCaughtUp;
+      }
+
+      for (const { kv } of message.events ?? []) events.push(eventOf(kv));
+      if (hasCaughtUp) yield { revision: latest, events: [], isCurrent: true };
+      else if (message.events && !message.fragment) {
+        yield { revision: events.at(-1)!.revision, events };
+        events = [];
+      }
+    }
+  } catch (error) {
+    if (!ending.signal.aborted) throw error;
+  } finally {
+    clearTimeout(timer);
   }
+  if (!isCurrent) throw silence();
+}
+
+function eventOf(kv: Json): Event {
+  const padding = kv.value?.slice(-2).split("=").length - 1;
+  return {
+    ...versionOf(kv),
+    key: fromBase64(kv.key),
+    size: kv.value ? (kv.value.length / 4) * 3 - padding : 0,
+  };
 }
 
 function versionOf({ mod_revision, version, lease, value_bytes }: Json = {}): Version {

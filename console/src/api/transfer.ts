@@ -7,7 +7,7 @@
 // A prefix, key or value that is not UTF-8 is in a field with the suffix `_base64`.
 
 import { type Bytes, EMPTY, concat, fromBase64, fromText, label, toBase64, toText } from "./bytes";
-import { type Change, type KeyValue, commit, getAll, getPage } from "./store";
+import { type Change, type KeyValue, commit, getAll, getPage, timeToLive } from "./store";
 import { ApiError, Code } from "./transport";
 
 const FORMAT = "balsa-export/1";
@@ -19,19 +19,19 @@ const BATCH_KEYS = 128;
 export interface Entry {
   key: Bytes;
   value: Bytes;
+  /** The lease of a deleted key that comes back. Files have none. */
+  lease?: string;
 }
 
 type Progress = (done: number, total: number) => void;
 
-/** Reads all keys with a prefix at one revision. */
-export async function exportPrefix(
+/** Yields all keys with a prefix at one revision, in pages. */
+async function* readPrefix(
   prefix: Bytes,
   revision: number,
   progress: Progress,
   signal: AbortSignal,
 ) {
-  // Browsers move large blobs to disk.
-  const parts: Blob[] = [];
   for (let start = EMPTY, limit = 16, done = 0; ;) {
     let page;
     try {
@@ -43,30 +43,81 @@ export async function exportPrefix(
     }
     const { kvs, count, latest } = page;
     revision ||= latest;
-    const lines = kvs.map((kv) =>
-      JSON.stringify({ ...field("key", kv.key), ...field("value", kv.value) }),
-    );
-    parts.push(new Blob([done ? ",\n" : "", lines.join(",\n")]));
+    yield { kvs, revision };
     progress(done + kvs.length, done + count);
     done += kvs.length;
-    if (kvs.length === count) break;
+    if (kvs.length === count) return;
     start = concat(kvs.at(-1)!.key, "\0" as Bytes);
     limit = Math.ceil(Math.min(2 * limit, (limit * BATCH_BYTES) / sizeOf(kvs)));
+  }
+}
+
+/** Reads all keys with a prefix at one revision. */
+export async function exportPrefix(
+  prefix: Bytes,
+  revision: number,
+  progress: Progress,
+  signal: AbortSignal,
+) {
+  // Browsers move large blobs to disk.
+  const parts: Blob[] = [];
+  for await (const page of readPrefix(prefix, revision, progress, signal)) {
+    revision = page.revision;
+    const lines = page.kvs.map((kv) =>
+      JSON.stringify({ ...field("key", kv.key), ...field("value", kv.value) }),
+    );
+    parts.push(new Blob([parts.length ? ",\n" : "", lines.join(",\n")]));
   }
   const head = JSON.stringify({ format: FORMAT, ...field("prefix", prefix), revision });
   return new Blob([head.slice(0, -1), ',"keys":[\n', ...parts, "\n]}\n"]);
 }
 
-/** Parses an export, or the output of `etcdctl get -w json`. */
-export function parseExport(text: string): { prefix: Bytes; entries: Entry[] } {
-  let file;
+/**
+ * Finds the keys that a prefix had at a revision, and lacks now. `ended` is the number of further
+ * such keys whose lease has ended, so that they would be gone anyway.
+ */
+export async function planUndelete(
+  prefix: Bytes,
+  revision: number,
+  progress: Progress,
+  signal: AbortSignal,
+) {
+  const missing: Planned[] = [];
+  for await (const { kvs } of readPrefix(prefix, revision, progress, signal)) {
+    const plan = await planImport(kvs, () => {}, signal);
+    for (const entry of plan) if (entry.effect === "new") missing.push(entry);
+  }
+  const endedLeases = new Set<string | undefined>();
+  for (const lease of new Set(missing.map((entry) => entry.lease))) {
+    if (lease && (await timeToLive(lease, false, signal)).remaining < 0) endedLeases.add(lease);
+  }
+  const plan = missing.filter((entry) => !endedLeases.has(entry.lease));
+  return { plan, ended: missing.length - plan.length };
+}
+
+/** Parses an export, or the output of `etcdctl get -w json`. `isCut` says that `--limit` has cut that. */
+export function parseExport(content: ArrayBuffer): {
+  prefix: Bytes;
+  entries: Entry[];
+  isCut: boolean;
+} {
+  let text, file;
+  try {
+    text = new TextDecoder("utf-8", { fatal: true }).decode(content);
+  } catch {
+    throw new Error(
+      "The file is not in UTF-8. It may be in Windows-1252, or in UTF-16, which PowerShell writes by default. Save it as UTF-8.",
+    );
+  }
   try {
     file = JSON.parse(text);
-  } catch {
-    throw new Error("The file is not JSON.");
+  } catch (error) {
+    throw new Error(`The file is not JSON in UTF-8: ${(error as Error).message}`);
   }
   const ofEtcdctl = (kv: any) => ({ key_base64: kv?.key, value_base64: kv?.value ?? "" });
-  const items = file?.format === FORMAT ? file.keys : file?.kvs?.map?.(ofEtcdctl);
+  // Without any keys, etcdctl prints only the header.
+  const kvs = file?.kvs ?? (file?.header?.revision ? [] : undefined);
+  const items = file?.format === FORMAT ? file.keys : kvs?.map?.(ofEtcdctl);
   if (!Array.isArray(items)) {
     throw new Error("The file is neither an export nor the output of etcdctl get -w json.");
   }
@@ -81,7 +132,7 @@ export function parseExport(text: string): { prefix: Bytes; entries: Entry[] } {
     seen.add(key);
     return { key, value };
   });
-  return { prefix, entries };
+  return { prefix, entries, isCut: file.more === true };
 }
 
 export interface Planned extends Entry {
@@ -110,9 +161,29 @@ function planned(entry: Entry, found: KeyValue | null): Planned {
   return { ...entry, effect, expected: found?.revision ?? 0 };
 }
 
-/** Writes the entries in batches. Returns those that were skipped, since their key has changed. */
-export function applyImport(plan: (Entry & Change)[], progress: Progress, signal: AbortSignal) {
-  return inBatches(plan, commit, progress, signal);
+/**
+ * Writes the entries in batches. Returns those that were skipped, since their key has changed. If it
+ * fails or is aborted, its error says how far it came.
+ */
+export async function applyImport(
+  plan: (Entry & Change)[],
+  progress: Progress,
+  signal: AbortSignal,
+) {
+  let written = 0;
+  const write = async (batch: Change[]) => {
+    const isWritten = await commit(batch);
+    if (isWritten) written += batch.length;
+    return isWritten;
+  };
+  try {
+    return await inBatches(plan, write, progress, signal);
+  } catch (error) {
+    const reached = `${written.toLocaleString("en")} of ${plan.length.toLocaleString("en")} keys`;
+    const isUnknown = error instanceof ApiError && /unreachable|no-quorum/.test(error.kind);
+    const why = error === signal.reason ? "you cancelled" : (error as Error).message;
+    throw new Error(`Stopped after writing ${isUnknown ? "at least " : ""}${reached}: ${why}`);
+  }
 }
 
 /**
@@ -130,8 +201,13 @@ async function inBatches<T extends Entry>(
   const attempt = async (batch: T[]) => {
     signal.throwIfAborted();
     const isSingle = batch.length === 1;
-    const splits = (error: Error) =>
-      isTooLarge(error) && !isSingle ? false : Promise.reject(error);
+    const splits = (error: Error) => {
+      if (!isTooLarge(error)) throw error;
+      if (!isSingle) return false;
+      throw new Error(
+        `${label(batch[0].key)} is too large for a guarded write. Use kvctl put for it`,
+      );
+    };
     const isDone = (isSingle || sizeOf(batch) <= BATCH_BYTES) && (await run(batch).catch(splits));
     if (!isDone && !isSingle) {
       await attempt(batch.slice(0, batch.length >> 1));
@@ -169,7 +245,8 @@ function field(name: string, bytes: Bytes) {
 function bytesOf(object: any, name: string): Bytes | undefined {
   const [text, encoded] = [object?.[name], object?.[`${name}_base64`]];
   try {
-    return typeof text === "string"
+    // Half of a surrogate pair has no bytes, and would become a replacement character.
+    return typeof text === "string" && text.isWellFormed()
       ? fromText(text)
       : typeof encoded === "string"
         ? fromBase64(encoded)

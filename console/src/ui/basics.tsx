@@ -7,6 +7,7 @@ import { type Bytes, label } from "../api/bytes";
 import { ApiError } from "../api/transport";
 import { sentence } from "./format";
 import { type Query, refresh } from "./query";
+import { LOST_QUORUM, REMEDIES } from "./remedies";
 import { link } from "./route";
 
 export type Tone = "good" | "warn" | "bad" | "accent" | "plain";
@@ -40,16 +41,21 @@ export function Card({
   );
 }
 
-/** A table that scrolls sideways on a narrow screen. A column that begins with `>` has numbers. */
+/**
+ * A column that begins with `>` has numbers. On a phone, each row wraps and its cells carry their
+ * titles, which the style sheet takes from the variables `--title-1`, `--title-2` and so on.
+ */
 export function Table({ name, columns, children }: Children & { name: string; columns: string[] }) {
+  const titles = columns.map((column) => column.replace(">", ""));
+  const variables = titles.map((title, at) => [`--title-${at + 1}`, JSON.stringify(title)]);
   return (
     <div class="scroll" tabIndex={0} role="group" aria-label={name}>
-      <table>
+      <table style={Object.fromEntries(variables)}>
         <thead>
           <tr>
-            {columns.map((column) => (
+            {columns.map((column, at) => (
               <th class={column[0] === ">" ? "number" : undefined}>
-                {column.replace(">", "") || <span class="hidden">Actions</span>}
+                {titles[at] || <span class="hidden">Actions</span>}
               </th>
             ))}
           </tr>
@@ -119,13 +125,36 @@ export function KeyLink({ of, rev, tab }: { of: Bytes; rev?: number; tab?: strin
   );
 }
 
-/** A link to Balsa's documentation. */
-export function DocLink({ page, children }: Children & { page: string }) {
-  const href = `https://github.com/balsa-kv/balsa/blob/main/docs/${page}`;
+/** Shows the parts of a text that are in backticks as code. */
+export const withCode = (text: string) =>
+  text.split("`").map((part, index) => (index % 2 ? <code>{part}</code> : part));
+
+/** Commands for a terminal. A click selects them. */
+export function Command({ children }: { children: string }) {
   return (
-    <a href={href} target="_blank" rel="noreferrer">
+    <pre class="code command" tabIndex={0} role="group" aria-label="Command">
       {children}
-    </a>
+    </pre>
+  );
+}
+
+/** The remedy for a problem, which opens in place. `page` is the page of the manual that has it. */
+export function Remedy({ page, title = "How to fix this" }: { page: string; title?: string }) {
+  return (
+    <details class="remedy">
+      <summary>{title}</summary>
+      <ol>
+        {REMEDIES[page]?.map(({ text, command, view }) => (
+          <li>
+            {withCode(text)} {view && <a href={link(view)}>Open {view}</a>}
+            {command && <Command>{command}</Command>}
+          </li>
+        ))}
+      </ol>
+      <p>
+        The manual has the details in <code>docs/{page}</code>.
+      </p>
+    </details>
   );
 }
 
@@ -154,8 +183,20 @@ export function Loading() {
 }
 
 /** An error in place of a view's content. `denied` says which permission is missing. */
-export function Failure({ error, denied }: { error: Error; denied?: string }) {
-  const retry = <button onClick={refresh}>Try again</button>;
+export function Failure({
+  error,
+  denied,
+  reload = refresh,
+}: {
+  error: Error;
+  denied?: string;
+  reload?: () => void;
+}) {
+  const retry = (
+    <button type="button" onClick={reload}>
+      Try again
+    </button>
+  );
   switch (error instanceof ApiError && error.kind) {
     case "login":
       return <Loading />;
@@ -165,11 +206,24 @@ export function Failure({ error, denied }: { error: Error; denied?: string }) {
           <p>{denied ?? "Your roles do not allow reading these keys."}</p>
         </Empty>
       );
+    case "proxy-login":
+      return (
+        <Empty icon={LockKeyhole} title="kvctl cannot log in">
+          <p>{withCode(sentence(error.message.replace(/^.*?: /, "")))}</p>
+        </Empty>
+      );
+    case "learner":
+      return (
+        <Empty icon={CloudOff} title="This member is a learner">
+          <p>It cannot show this until it is promoted. Use the console of a voter.</p>
+        </Empty>
+      );
     case "not-ready":
       return (
         <Empty icon={CloudOff} title="This member is starting">
           <p>{sentence(error.message)}</p>
           <p>It serves no data until it has caught up. This page then loads by itself.</p>
+          {error.message.includes("leader") && <Remedy page={LOST_QUORUM} />}
         </Empty>
       );
     case "no-quorum":
@@ -178,13 +232,14 @@ export function Failure({ error, denied }: { error: Error; denied?: string }) {
           <p>
             This needs a majority of the members ({error.message}). It loads when they are back.
           </p>
+          <Remedy page={LOST_QUORUM} />
           {retry}
         </Empty>
       );
     case "unreachable":
       return (
         <Empty icon={CloudOff} title="No connection">
-          <p>This member does not respond.</p>
+          <p>{sentence(error.message)}</p>
           {retry}
         </Empty>
       );
@@ -211,8 +266,8 @@ export function Loaded<T>(props: {
   denied?: string;
   children: (data: T) => ComponentChildren;
 }) {
-  const { data, error } = props.query;
-  if (error) return <Failure error={error} denied={props.denied} />;
+  const { data, error, reload } = props.query;
+  if (error) return <Failure error={error} denied={props.denied} reload={reload} />;
   return data === undefined ? <Loading /> : <>{props.children(data)}</>;
 }
 

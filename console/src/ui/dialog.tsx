@@ -6,9 +6,9 @@ import type { ComponentChildren } from "preact";
 import { useEffect, useId, useLayoutEffect, useMemo, useRef, useState } from "preact/hooks";
 import { hasLeader, isStandby } from "../api/cluster";
 import { ApiError, isReadOnly } from "../api/transport";
-import { Note } from "./basics";
+import { Loaded, Note } from "./basics";
 import { sentence } from "./format";
-import { refresh } from "./query";
+import { refresh, useOnce } from "./query";
 
 /** Whether the user has turned on editing. Every page load starts without. */
 export const isEditing = signal(false);
@@ -50,12 +50,15 @@ function obstacleToAction(worksOnStandby = false) {
   return hasLeader.value ? undefined : "This needs a leader";
 }
 
+/** Reads a field of a dialog by its name. */
+export type Form = (name: string) => string;
+
 export interface DialogProps {
   title: string;
   /** The text of the button that submits. */
   verb: string;
   /** Returns what it did, which closes the dialog, or nothing. The signal aborts on close. */
-  run: (form: (name: string) => string, signal: AbortSignal) => Promise<string | void>;
+  run: (form: Form, signal: AbortSignal) => Promise<string | void>;
   danger?: boolean;
   wide?: boolean;
   /** Whether the button is disabled. */
@@ -64,6 +67,8 @@ export interface DialogProps {
   isDirty?: boolean;
   /** Whether the dialog cannot be cancelled. */
   required?: boolean;
+  /** The text of the button that closes. */
+  cancel?: string;
   children?: ComponentChildren;
 }
 
@@ -76,6 +81,7 @@ export function Dialog({
   blocked,
   isDirty,
   required,
+  cancel = "Cancel",
   children,
 }: DialogProps) {
   const element = useRef<HTMLDialogElement>(null);
@@ -99,7 +105,8 @@ export function Dialog({
     } catch (error) {
       if (!controller.signal.aborted) return setState({ error: error as Error });
       // The user has closed the dialog, and must still learn how the operation ended.
-      if (error instanceof ApiError) toast.value = { text: `${title}: ${reasonOf(error)}` };
+      if (error !== controller.signal.reason)
+        toast.value = { text: `${title}: ${reasonOf(error as Error)}` };
       refresh();
     }
   };
@@ -109,6 +116,13 @@ export function Dialog({
     if (event.key === "Escape" && keepsOpen) event.preventDefault();
     setEscaping(event.key === "Escape");
   };
+  // The browser asks before a reload discards the user's work, or interrupts an operation.
+  useEffect(() => {
+    const warn = (event: Event) =>
+      (isDirty || (state.isBusy && !required)) && event.preventDefault();
+    addEventListener("beforeunload", warn);
+    return () => removeEventListener("beforeunload", warn);
+  });
   // The back button leaves the dialog too.
   useEffect(() => {
     const leave = () => keepsOpen || state.isBusy || element.current?.close();
@@ -135,13 +149,15 @@ export function Dialog({
           )}
           {!required && (
             <button type="button" onClick={() => element.current!.close()}>
-              Cancel
+              {cancel}
             </button>
           )}
           <button
             class={danger ? "primary danger" : "primary"}
             disabled={blocked}
             aria-busy={state.isBusy}
+            // The second click of a double click must not confirm what the first has only shown.
+            onClick={(event) => event.detail > 1 && event.preventDefault()}
           >
             {verb}
           </button>
@@ -151,12 +167,90 @@ export function Dialog({
   );
 }
 
+/** What `run` returns if the store has refused, because the dialog's facts no longer hold. */
+export const CHANGED = Symbol();
+
+/**
+ * Confirms a destructive operation. It shows facts, and acts only while those still hold. Otherwise
+ * it shows the new facts, and asks again.
+ */
+export function Confirm<T>(props: {
+  title: string;
+  verb: string | ((facts: T) => string);
+  load: (signal: AbortSignal) => Promise<T>;
+  /** The facts that the page shows already, to begin with those. */
+  initial?: T;
+  /**
+   * With `store`, `run` compares in its transaction, and returns `CHANGED`. With `dialog`, the API
+   * cannot do that, so the facts are loaded and compared just before `run`.
+   */
+  guard: "store" | "dialog";
+  run: (facts: T) => Promise<string | typeof CHANGED>;
+  /** Whether there is anything to do. */
+  canRun?: (facts: T) => boolean;
+  denied?: string;
+  wide?: boolean;
+  children: (facts: T) => ComponentChildren;
+}) {
+  const { title, verb, load, initial, guard, canRun, denied, wide } = props;
+  const first = useOnce(
+    (signal) => (initial === undefined ? load(signal) : Promise.resolve(initial)),
+    [],
+  );
+  const [latest, setLatest] = useState<{ data: T }>();
+  const query = latest ?? first;
+  const facts = query.data;
+
+  const run = async (_: unknown, signal: AbortSignal) => {
+    const holds = guard === "store" || JSON.stringify(await load(signal)) === JSON.stringify(facts);
+    const outcome = holds ? await props.run(facts!) : CHANGED;
+    if (outcome !== CHANGED) return outcome;
+    refresh();
+    setLatest({ data: await load(signal) });
+    throw new Error(
+      "This has changed in the meantime, so nothing was done. Check it, and confirm again",
+    );
+  };
+  const label = typeof verb === "string" ? verb : facts === undefined ? "Confirm" : verb(facts);
+  return (
+    <Dialog
+      {...{ title, wide, run }}
+      verb={label}
+      danger
+      blocked={facts === undefined || canRun?.(facts) === false}
+    >
+      <Loaded query={query} denied={denied}>
+        {props.children}
+      </Loaded>
+      {guard === "dialog" && (
+        <p class="muted">
+          This is checked again when you confirm. The API cannot rule out a change in that very
+          moment.
+        </p>
+      )}
+    </Dialog>
+  );
+}
+
+/** Plain words for the API's rejections, by their beginning. */
+const REJECTIONS = {
+  "authentication failed": "The user or the password is wrong.",
+  "no leader": "The cluster has no leader, so nothing was done.",
+  "permission denied": "Your roles do not allow this (permission denied).",
+  "rpc not supported for learner":
+    "This member is a learner, and changes nothing. Use the console of a voter.",
+  "invalid auth management":
+    "While authentication is on, the user root must exist and keep the role root.",
+  "database space exceeded": "The cluster is out of space. The overview says how to free some.",
+  "corrupt cluster": "An alarm or a fence blocks all writes. The overview says why.",
+  "can only promote a learner member which is in sync": "The learner has not caught up yet.",
+};
+
 function reasonOf(error: Error): string {
   const reason = sentence(error.message);
   if (!(error instanceof ApiError)) return reason;
-  if (error.message.startsWith("authentication failed"))
-    return "The user or the password is wrong.";
-  if (error.message === "no leader") return "The cluster has no leader, so nothing was done.";
+  const known = Object.entries(REJECTIONS).find(([start]) => error.message.startsWith(start));
+  if (known) return known[1];
   const isUnknown = error.kind === "unreachable" || error.kind === "no-quorum";
   return isUnknown && !/unhealthy cluster/.test(error.message)
     ? `${reason} The operation may have taken effect, or may still do so.`
@@ -199,6 +293,39 @@ export function Field(props: {
       />
       {hint && <small id={`${id}-hint`}>{hint}</small>}
     </div>
+  );
+}
+
+/** The fields for a new password, which is typed twice. */
+export function NewPassword() {
+  return (
+    <>
+      <Field label="Password" name="password" type="password" autoComplete="new-password" />
+      <Field label="Password again" name="again" type="password" autoComplete="new-password" />
+    </>
+  );
+}
+
+/** Reads the fields of `NewPassword`. */
+export function newPassword(form: Form): string {
+  if (form("password") !== form("again")) throw new Error("The two passwords differ");
+  return form("password");
+}
+
+export function Checkbox(props: {
+  checked: boolean;
+  onChange: (checked: boolean) => void;
+  children: string;
+}) {
+  return (
+    <label>
+      <input
+        type="checkbox"
+        checked={props.checked}
+        onChange={() => props.onChange(!props.checked)}
+      />{" "}
+      {props.children}
+    </label>
   );
 }
 

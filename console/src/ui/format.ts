@@ -26,14 +26,18 @@ export function latency(micros: number): string {
   return micros >= 1e6 ? `${rounded(micros / 1e6)} s` : `${rounded(micros / 1000)} ms`;
 }
 
+/** The largest unit, and the next one unless that is 0: `2 h 58 min`. */
 export function duration(seconds: number): string {
-  const units: [string, number][] = [
-    ["d", 86400],
-    ["h", 3600],
-    ["min", 60],
+  const parts: [number, string][] = [
+    [Math.floor(seconds / 86400), "d"],
+    [Math.floor(seconds / 3600) % 24, "h"],
+    [Math.floor(seconds / 60) % 60, "min"],
+    [Math.floor(seconds) % 60, "s"],
   ];
-  const [unit, length] = units.find(([, length]) => seconds >= 2 * length) ?? ["s", 1];
-  return `${Math.floor(seconds / length)} ${unit}`;
+  const first = parts.findIndex(([amount]) => amount > 0);
+  if (first < 0) return "0 s";
+  const shown = parts.slice(first, first + 2).filter(([amount]) => amount > 0);
+  return shown.map((part) => part.join(" ")).join(" ");
 }
 
 /** The time of day, in the browser's time zone. */

@@ -7,7 +7,7 @@ import { type Bytes, EMPTY, toArray } from "../api/bytes";
 import { FORMAT_NAMES, type Format, type Inspected, inspect, render } from "../values/formats";
 import { Badge, Choice, Empty, Facts, Loaded, download, fileName } from "./basics";
 import { plural, size } from "./format";
-import { useQuery } from "./query";
+import { useOnce } from "./query";
 
 /** How much is shown at first, with highlighting. */
 const PREVIEW_CHARS = 64_000;
@@ -18,7 +18,7 @@ export function Value(props: {
   format?: string;
   onFormat: (format: Format) => void;
 }) {
-  const query = useQuery(() => inspect(props.of, props.value), [props.of, props.value]);
+  const query = useOnce(() => inspect(props.of, props.value), [props.of, props.value]);
   const save = () => download(fileName(props.of), new Blob([toArray(props.value)]));
   return (
     <Loaded query={query}>
@@ -113,7 +113,7 @@ export function Concealed(props: { if: boolean; children: ComponentChildren }) {
 function Rendered({ value, format }: { value: Inspected; format: Format }) {
   const [whole, setWhole] = useState<Inspected>();
   const limit = whole === value ? Infinity : PREVIEW_CHARS;
-  const query = useQuery(() => render(value, format, limit + 1), [value, format, limit]);
+  const query = useOnce(() => render(value, format, limit + 1), [value, format, limit]);
   return (
     <Loaded query={query}>
       {(text) => (
@@ -171,7 +171,7 @@ export function Diff({
   before: Bytes | null;
   after: Bytes | null;
 }) {
-  const query = useQuery(async () => {
+  const query = useOnce(async () => {
     const sides = await Promise.all([before, after].map((value) => inspect(of, value ?? EMPTY)));
     const formats = sides.filter((side) => side.value).map((side) => side.formats);
     const common = formats[0]?.filter((format) => formats.at(-1)!.includes(format)) ?? [];
@@ -192,7 +192,15 @@ export function Diff({
     return { parts, isSecret: sides.some((side) => side.isSecret) };
   }, [of, before, after]);
 
-  if ((before ?? "") === (after ?? "")) return <p class="padded muted">The values are the same.</p>;
+  if (before === after) return <p class="padded muted">The values are the same.</p>;
+  if (!before && !after)
+    return (
+      <p class="padded muted">
+        {after === null
+          ? "The key is deleted. Its value was empty."
+          : "The key is created, with an empty value."}
+      </p>
+    );
   return (
     <Loaded query={query}>
       {({ parts, isSecret }) => (

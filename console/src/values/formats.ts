@@ -24,7 +24,7 @@ export interface Inspected {
   isSecret: boolean;
 }
 
-/** Whether a name or an excerpt suggests a value that should not appear on a screen by accident. */
+/** Whether a name suggests a value that should not appear on a screen by accident. */
 export function isSecretKey(key: Bytes): boolean {
   return /secret|passw(or)?d|token|credential|private|api[-_]?key|\.key$/i.test(key);
 }
@@ -101,16 +101,26 @@ export function indentJson(json: string): string {
   });
 }
 
+/** A number as it was written. A JavaScript number would lose digits. */
+class Numeral {
+  constructor(readonly text: string) {}
+}
+
 async function yamlOf(json: string): Promise<string> {
   const { stringify } = await import("yaml");
   const exact = (_: string, value: unknown, context?: { source?: string }) =>
-    typeof value === "number" && /^-?\d{16,}$/.test(context?.source ?? "")
-      ? BigInt(context!.source!)
-      : value;
+    typeof value === "number" && context?.source ? new Numeral(context.source) : value;
+  const numerals = {
+    tag: "!numeral",
+    default: true,
+    identify: (value: unknown) => value instanceof Numeral,
+    resolve: (text: string) => text,
+    stringify: ({ value }: { value: unknown }) => (value as Numeral).text,
+  };
   const indented = indentJson(json);
   // JSON is YAML too.
   if (indented.includes("\n" + "  ".repeat(MAX_DEPTH))) return indented;
-  return stringify(JSON.parse(json, exact), { lineWidth: 0 });
+  return stringify(JSON.parse(json, exact), { lineWidth: 0, customTags: [numerals] });
 }
 
 function hexDump(bytes: Bytes): string {

@@ -126,8 +126,10 @@ function describe(event: ClusterEvent): [topic: string, tone: Tone, text: string
     case "KIND_MEMBER_REMOVED":
       return ["Membership", "plain", `${subject} was removed`];
     case "KIND_ALARM_RAISED":
+      if (detail === "FENCE") return ["Fence", "warn", "The cluster was fenced against writes"];
       return ["Alarm", "bad", `${detail} was raised for ${subject}`];
     case "KIND_ALARM_CLEARED":
+      if (detail === "FENCE") return ["Fence", "good", "The fence was removed"];
       return ["Alarm", "good", `${detail} was cleared for ${subject}`];
     default:
       return ["Other", "plain", `${reporters} recorded an event that this version does not know`];

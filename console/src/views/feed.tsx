@@ -5,7 +5,7 @@ import { Activity, Pause, Play } from "lucide-preact";
 import { useEffect, useMemo, useState } from "preact/hooks";
 import { type Bytes, escape, label, unescape } from "../api/bytes";
 import { type Event, revisions, watch } from "../api/store";
-import { ApiError, Code } from "../api/transport";
+import { ApiError } from "../api/transport";
 import { Badge, Card, Empty, Failure, Heading, Loading, Note, Table } from "../ui/basics";
 import { count, plural, size } from "../ui/format";
 import { go, link, route } from "../ui/route";
@@ -15,6 +15,8 @@ const MAX_ROWS = 200;
 const RECENT_REVISIONS = 50;
 const REDRAW_MS = 250;
 const RECONNECT_MS = 1000;
+/** How often the feed makes sure that it is current. */
+const CONFIRM_MS = 2000;
 
 export function Feed() {
   const prefix = route.value.bytes("prefix");
@@ -50,52 +52,59 @@ interface Log {
   /** Oldest first. */
   events: (Event & { id: number })[];
   total: number;
-  /** The last revision with events, and how many of them have arrived. */
-  revision: number;
-  ofRevision: number;
+  /** All changes up to this revision have arrived, or are in `gap`. It is unset at first. */
+  revision?: number;
   isConnected: boolean;
-  hasGap: boolean;
+  /** Why changes may be missing. */
+  gap?: string;
   error?: Error;
 }
 
 async function follow(prefix: Bytes, log: Log, signal: AbortSignal) {
   while (!signal.aborted) {
     try {
-      log.revision ||= await revisions(signal).then(({ oldest, latest }) =>
-        Math.max(oldest, latest - RECENT_REVISIONS),
-      );
-      // A revision may arrive in fragments, so this asks for the last one again.
-      let [repeated, from] = [log.ofRevision, log.revision];
-      for await (const { events, compacted, rejection } of watch(prefix, log.revision, signal)) {
-        if (rejection)
-          throw new ApiError(/permission denied/.test(rejection) ? Code.denied : 2, rejection);
-        if (compacted) {
-          Object.assign(log, { revision: compacted, ofRevision: 0, hasGap: log.total > 0 });
-          break;
-        }
-        Object.assign(log, { isConnected: true, error: undefined });
-        for (const event of events) {
-          if (event.revision === from && repeated-- > 0) continue;
-          log.ofRevision = event.revision === log.revision ? log.ofRevision + 1 : 1;
-          log.revision = event.revision;
-          log.events.push({ ...event, id: log.total++ });
-        }
-        log.events.splice(0, log.events.length - MAX_ROWS);
-      }
+      await receive(prefix, log, signal);
     } catch (error) {
-      if (!signal.aborted) log.error = error as Error;
+      log.isConnected = false;
+      if (signal.aborted) return;
+      log.error = error as Error;
+      if (error instanceof ApiError && error.kind === "denied") return;
+      await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));
     }
-    log.isConnected = false;
-    if (log.error instanceof ApiError && log.error.kind === "denied") return;
-    await new Promise((resolve) => setTimeout(resolve, RECONNECT_MS));
+  }
+}
+
+/** Adds the changes of one watch to the log. */
+async function receive(prefix: Bytes, log: Log, signal: AbortSignal) {
+  if (log.revision === undefined) {
+    const { oldest, latest } = await revisions(signal);
+    log.revision = Math.max(oldest - 1, latest - RECENT_REVISIONS);
+  }
+
+  for await (const update of watch({ prefix, after: log.revision, lingerMs: CONFIRM_MS }, signal)) {
+    const { revision, events, isLost, isCurrent } = update;
+    if (revision < log.revision) {
+      // This member may only lag behind the one that has responded before.
+      if ((await revisions(signal)).latest >= log.revision) continue;
+      log.gap = `The cluster has gone back from revision ${count(log.revision)}, as after a restore. The older rows may have been undone.`;
+      log.revision = revision;
+      return;
+    }
+    if (isLost) {
+      log.gap = `Changes may be missing: the revisions ${count(log.revision + 1)} to ${count(revision)} were compacted before they arrived.`;
+    }
+
+    log.revision = revision;
+    if (isCurrent) Object.assign(log, { isConnected: true, error: undefined });
+    const shown = events.slice(-MAX_ROWS);
+    log.total += events.length;
+    log.events.push(...shown.map((event, at) => ({ ...event, id: log.total - shown.length + at })));
+    log.events.splice(0, log.events.length - MAX_ROWS);
   }
 }
 
 function Changes({ prefix }: { prefix: Bytes }) {
-  const log = useMemo<Log>(
-    () => ({ events: [], total: 0, revision: 0, ofRevision: 0, isConnected: false, hasGap: false }),
-    [],
-  );
+  const log = useMemo<Log>(() => ({ events: [], total: 0, isConnected: false }), []);
   const [isPaused, setPaused] = useState(false);
   const [, redraw] = useState("");
   useEffect(() => {
@@ -103,7 +112,7 @@ function Changes({ prefix }: { prefix: Bytes }) {
     const controller = new AbortController();
     follow(prefix, log, controller.signal);
     const timer = setInterval(
-      () => redraw(`${log.total} ${log.isConnected} ${log.error}`),
+      () => redraw(`${log.total} ${log.isConnected} ${log.error} ${log.gap}`),
       REDRAW_MS,
     );
     return () => {
@@ -116,6 +125,7 @@ function Changes({ prefix }: { prefix: Bytes }) {
   const aside = !isDenied && (
     <>
       {plural(log.total, "change")}
+      {log.total > MAX_ROWS && `, the last ${MAX_ROWS} shown`}
       {isPaused ? (
         <Badge>Paused</Badge>
       ) : log.isConnected ? (
@@ -140,9 +150,7 @@ function Changes({ prefix }: { prefix: Bytes }) {
   );
   return (
     <>
-      {log.hasGap && (
-        <Note>Some changes are missing here, because they were compacted before they arrived.</Note>
-      )}
+      {log.gap && <Note>{log.gap}</Note>}
       <Card title={prefix ? `Changes under ${label(prefix, 60)}` : "All changes"} aside={aside}>
         {log.error && (isDenied || log.total === 0) ? (
           <Failure

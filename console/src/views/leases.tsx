@@ -1,23 +1,25 @@
 // The leases, their remaining time and their keys.
 
 import { Timer, TimerOff } from "lucide-preact";
-import { fromBase64 } from "../api/bytes";
-import { hexId, int, isStandby } from "../api/cluster";
-import { write } from "../api/store";
-import { call } from "../api/transport";
+import type { Bytes } from "../api/bytes";
+import { isStandby } from "../api/cluster";
+import { timeToLive, write } from "../api/store";
+import { ApiError, call } from "../api/transport";
 import { Card, Empty, Facts, Heading, KeyLink, Loaded, Table } from "../ui/basics";
-import { Action, Dialog } from "../ui/dialog";
+import { Action, Confirm } from "../ui/dialog";
 import { count, duration, plural } from "../ui/format";
 import { useQuery } from "../ui/query";
 import { link, route } from "../ui/route";
 
 const PAGE_SIZE = 20;
-const POLL_MS = 3000;
 /** How many keys of a lease are listed. */
 const MAX_KEYS = 200;
 
+/** Ids are decimal in the API. Users see them as kvctl prints them. */
+const hexId = (id: string) => BigInt.asUintN(64, BigInt(id)).toString(16).padStart(16, "0");
+
 export function Leases() {
-  const id = route.value.bytes("id").match(/^(-?)([0-9a-f]{1,16})$/);
+  const id = route.value.bytes("id").match(/^[0-9a-f]{1,16}$/)?.[0];
   return (
     <>
       <Heading title="Leases">{id && <a href={link("leases")}>All leases</a>}</Heading>
@@ -26,7 +28,7 @@ export function Leases() {
           <p>They end when the source ends them. After the promotion, each has its full TTL.</p>
         </Empty>
       ) : id ? (
-        <LeaseDetails id={id[1] + BigInt(`0x${id[2]}`)} />
+        <LeaseDetails id={String(BigInt.asIntN(64, BigInt(`0x${id}`)))} />
       ) : (
         <LeaseList />
       )}
@@ -34,24 +36,12 @@ export function Leases() {
   );
 }
 
-/** `id` is decimal, as in the API. Users see it in hexadecimal, as in kvctl. */
 export function LeaseLink({ id }: { id: string }) {
   return (
     <a class="key" href={link("leases", { id: hexId(id) })}>
       {hexId(id)}
     </a>
   );
-}
-
-async function timeToLive(ID: string, keys: boolean, signal: AbortSignal) {
-  type Lease = { TTL?: string; grantedTTL?: string; keys?: string[] };
-  const lease = await call<Lease>("/v3/lease/timetolive", { ID, keys }, { signal });
-  return {
-    id: ID,
-    remaining: int(lease.TTL),
-    granted: int(lease.grantedTTL),
-    keys: lease.keys ?? [],
-  };
 }
 
 function LeaseList() {
@@ -65,7 +55,6 @@ function LeaseList() {
   const leases = useQuery(
     (signal) => Promise.all(shown.map((id) => timeToLive(id, false, signal))),
     [shown.join()],
-    POLL_MS,
   );
   const pages = all.length > PAGE_SIZE && (
     <>
@@ -125,7 +114,7 @@ function Remaining({ remaining, granted }: { remaining: number; granted: number 
 }
 
 function LeaseDetails({ id }: { id: string }) {
-  const lease = useQuery((signal) => timeToLive(id, false, signal), [id], POLL_MS);
+  const lease = useQuery((signal) => timeToLive(id, false, signal), [id]);
   const keys = useQuery((signal) => timeToLive(id, true, signal), [id]);
   const exists = lease.data && lease.data.remaining >= 0;
   return (
@@ -151,25 +140,27 @@ function LeaseDetails({ id }: { id: string }) {
                 query={keys}
                 denied="Listing the keys of a lease needs read permission on all of them."
               >
-                {({ keys }) => (
-                  <ul class="list">
-                    {keys.slice(0, MAX_KEYS).map((key) => (
-                      <li>
-                        <KeyLink of={fromBase64(key)} />
-                      </li>
-                    ))}
-                    {keys.length > MAX_KEYS && (
-                      <li class="muted">and {count(keys.length - MAX_KEYS)} more</li>
-                    )}
-                    {keys.length === 0 && <li class="muted">No key has this lease.</li>}
-                  </ul>
-                )}
+                {({ keys }) => <LeaseKeys keys={keys} />}
               </Loaded>
             </>
           )
         }
       </Loaded>
     </Card>
+  );
+}
+
+function LeaseKeys({ keys }: { keys: Bytes[] }) {
+  return (
+    <ul class="list">
+      {keys.slice(0, MAX_KEYS).map((key) => (
+        <li>
+          <KeyLink of={key} />
+        </li>
+      ))}
+      {keys.length > MAX_KEYS && <li class="muted">and {count(keys.length - MAX_KEYS)} more</li>}
+      {keys.length === 0 && <li class="muted">No key has this lease.</li>}
+    </ul>
   );
 }
 
@@ -182,14 +173,30 @@ function Revoke({ id }: { id: string }) {
 }
 
 function RevokeDialog({ id }: { id: string }) {
-  const { data } = useQuery((signal) => timeToLive(id, true, signal), [id]);
-  const revoke = () => write("/v3/lease/revoke", { ID: id }).then(() => "The lease is revoked.");
+  // A user may be allowed to delete the keys, but not to list them.
+  const load = (signal: AbortSignal) =>
+    timeToLive(id, true, signal).then(
+      ({ keys }) => keys.sort(),
+      (error) =>
+        error instanceof ApiError && error.kind === "denied" ? null : Promise.reject(error),
+    );
+  const run = () => write("/v3/lease/revoke", { ID: id }).then(() => "The lease is revoked.");
   return (
-    <Dialog title={`Revoke lease ${hexId(id)}?`} verb="Revoke" danger run={revoke}>
-      <p>
-        This deletes its {data ? <b>{plural(data.keys.length, "key")}</b> : "keys"}, and releases
-        the locks that it holds.
-      </p>
-    </Dialog>
+    <Confirm title={`Revoke lease ${hexId(id)}?`} verb="Revoke" guard="dialog" {...{ load, run }}>
+      {(keys) => (
+        <>
+          <p>
+            This deletes its{" "}
+            {keys ? <b>{plural(keys.length, "key")}</b> : "keys, which you may not list"}, and
+            releases the locks that it holds.
+          </p>
+          {keys && (
+            <div class="preview">
+              <LeaseKeys keys={keys} />
+            </div>
+          )}
+        </>
+      )}
+    </Confirm>
   );
 }

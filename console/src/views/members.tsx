@@ -1,6 +1,6 @@
 // The members, and the operations on the whole cluster.
 
-import { Archive, Crown, Download } from "lucide-preact";
+import { Archive, Crown, Download, Plus } from "lucide-preact";
 import { useState } from "preact/hooks";
 import { fromBase64, toArray } from "../api/bytes";
 import {
@@ -11,25 +11,17 @@ import {
   isRoot,
   lagOf,
   nameOf,
+  poll,
   responder,
   wasAsked,
 } from "../api/cluster";
 import { revisions, write } from "../api/store";
 import { stream } from "../api/transport";
-import {
-  Badge,
-  Card,
-  DocLink,
-  Heading,
-  Loaded,
-  Note,
-  Table,
-  type Tone,
-  download,
-} from "../ui/basics";
-import { Action, Dialog, Field, Progress, dialog } from "../ui/dialog";
-import { count, duration, size } from "../ui/format";
-import { useQuery } from "../ui/query";
+import { Badge, Card, Heading, Loaded, Note, Table, type Tone, download } from "../ui/basics";
+import { Action, Confirm, Dialog, Field, Progress, dialog } from "../ui/dialog";
+import { count, duration, plural, size } from "../ui/format";
+import { useOnce } from "../ui/query";
+import { AddMemberDialog } from "./add-member";
 
 const ROLES: Record<string, [string, Tone]> = {
   ROLE_LEADER: ["Leader", "accent"],
@@ -51,7 +43,13 @@ export function Members() {
       )}
       <Card
         title="Status"
-        aside={<DocLink page="operations/members.md#add-a-member">How to add a member</DocLink>}
+        aside={
+          isRoot.value && (
+            <Action icon={Plus} worksOnStandby opens={<AddMemberDialog />}>
+              Add a member
+            </Action>
+          )
+        }
       >
         <MemberTable />
       </Card>
@@ -207,9 +205,8 @@ function MemberActions({ member }: { member: Member }) {
     request: object,
     done: string,
     text: string,
-    danger = false,
   ) => (
-    <Dialog {...{ title, verb, danger }} run={() => write(path, request).then(() => done)}>
+    <Dialog {...{ title, verb }} run={() => write(path, request).then(() => done)}>
       <p>{text}</p>
     </Dialog>
   );
@@ -230,6 +227,11 @@ function MemberActions({ member }: { member: Member }) {
           {`Clear ${alarm}`}
         </Action>
       ))}
+      {!member.name && (
+        <Action worksOnStandby opens={<AddMemberDialog added={member} />}>
+          Start
+        </Action>
+      )}
       {member.is_learner && !member.is_read_replica && (
         <Action
           worksOnStandby
@@ -260,27 +262,38 @@ function MemberActions({ member }: { member: Member }) {
           Make leader
         </Action>
       )}
-      <Action
-        worksOnStandby
-        danger
-        opens={confirm(
-          `Remove ${name}?`,
-          "Remove",
-          "/v3/cluster/member/remove",
-          { ID },
-          `${name} is removed.`,
-          "The member stops, and cannot rejoin with its data. This cannot be undone.",
-          true,
-        )}
-      >
+      <Action worksOnStandby danger opens={<RemoveDialog member={member} />}>
         Remove
       </Action>
     </div>
   );
 }
 
+function RemoveDialog({ member }: { member: Member }) {
+  const name = nameOf(member);
+  const load = async () => {
+    await poll();
+    const voters = cluster.value!.members.filter(
+      (other) => !other.is_learner && other.id !== member.id,
+    );
+    return { all: voters.length, responding: voters.filter((voter) => voter.status).length };
+  };
+  const run = () =>
+    write("/v3/cluster/member/remove", { ID: member.id }).then(() => `${name} is removed.`);
+  return (
+    <Confirm title={`Remove ${name}?`} verb="Remove" guard="dialog" {...{ load, run }}>
+      {({ all, responding }) => (
+        <p>
+          The member stops, and cannot rejoin with its data. This cannot be undone. The cluster then
+          has {plural(all, "voter")}, with {responding} responding.
+        </p>
+      )}
+    </Confirm>
+  );
+}
+
 function CompactDialog() {
-  const query = useQuery(revisions, []);
+  const query = useOnce(revisions, []);
   const compact = async (form: (name: string) => string) => {
     await write("/v3/kv/compaction", { revision: form("revision") });
     return `The history before revision ${form("revision")} is discarded.`;
@@ -317,11 +330,10 @@ function BackupDialog() {
     const chunks: Uint8Array<ArrayBuffer>[] = [];
     let [done, saved, last] = [0, 0, { remaining: 1, length: 0 }];
     type Chunk = { blob?: string; remaining_bytes?: string };
-    for await (const chunk of stream<Chunk>(
-      "/v3/maintenance/snapshot",
-      {},
-      { signal, isLocal: true },
-    )) {
+    for await (const chunk of stream<Chunk>("/v3/maintenance/snapshot", [{}], {
+      signal,
+      isLocal: true,
+    })) {
       chunks.push(toArray(fromBase64(chunk.blob)));
       last = { remaining: int(chunk.remaining_bytes), length: chunks.at(-1)!.length };
       done += last.length;

@@ -8,18 +8,20 @@ import { call } from "../api/transport";
 import {
   Card,
   Choice,
-  DocLink,
   Empty,
   Facts,
   Failure,
   Heading,
   Loaded,
   Loading,
+  Remedy,
   Table,
+  withCode,
 } from "../ui/basics";
 import { Chart } from "../ui/chart";
 import { compact, count, duration, latency, plural, size } from "../ui/format";
 import { useQuery } from "../ui/query";
+import { STANDBY } from "../ui/remedies";
 import { go, link, route } from "../ui/route";
 import { Events, SlowRequests } from "./events";
 import { MemberTable } from "./members";
@@ -37,8 +39,6 @@ interface Prefixes {
 }
 
 const ROWS = 6;
-const PREFIXES_POLL_MS = 3000;
-const TIMELINE_POLL_MS = 2000;
 
 export function Overview() {
   return (
@@ -71,10 +71,6 @@ export function Overview() {
 
 const capitalize = (word: string) => word.charAt(0).toUpperCase() + word.slice(1);
 
-/** Shows the parts of a text that are in backticks as code. */
-const withCode = (text: string) =>
-  text.split("`").map((part, index) => (index % 2 ? <code>{part}</code> : part));
-
 function Health() {
   const { verdict } = cluster.value!;
   if (!verdict) return null;
@@ -106,9 +102,9 @@ function Health() {
         )}
       </div>
       {problems.map((problem) => (
-        <div class="problem">
-          <b>{problem.title.replace(/^(the|an?|no) /, capitalize)}.</b> {withCode(problem.advice)}{" "}
-          <DocLink page={problem.remedy}>How to fix this</DocLink>
+        <div class="problem" key={`${problem.member} ${problem.remedy}`}>
+          <b>{problem.title.replace(/^(the|an?|no) /, capitalize)}.</b> {withCode(problem.advice)}
+          <Remedy page={problem.remedy} />
         </div>
       ))}
     </section>
@@ -121,7 +117,7 @@ function Standby() {
   if (!standby) return null;
   const { verified } = standby;
   return (
-    <Card title="Standby" aside={<DocLink page="operations/standby.md">How to cut over</DocLink>}>
+    <Card title="Standby">
       <div class="verdict">
         <Facts
           facts={{
@@ -132,6 +128,9 @@ function Standby() {
           }}
         />
       </div>
+      <div class="summary">
+        <Remedy page={STANDBY} title="How to cut over" />
+      </div>
     </Card>
   );
 }
@@ -140,7 +139,7 @@ function Standby() {
 function Recent() {
   const minutes = Math.min(route.value.number("minutes") || 60, 60);
   const load = (signal: AbortSignal) => loadTimeline(minutes, signal);
-  const { error } = useQuery(load, [minutes], TIMELINE_POLL_MS);
+  const { error } = useQuery(load, [minutes]);
 
   // If the member is gone, the frame says so, and the last response is still worth showing.
   if (error && (!timeline.value || !pollError.value)) return <Failure error={error} />;
@@ -204,7 +203,7 @@ function Recent() {
 function TopPrefixes() {
   const load = (signal: AbortSignal) =>
     call<Prefixes>("/balsa/v1/monitor/prefixes", { depth: 2 }, { signal, isLocal: true });
-  const query = useQuery(load, [], PREFIXES_POLL_MS);
+  const query = useQuery(load, []);
   const seconds = int(query.data?.writes?.period_ms) / 1000;
   const rate = (changes: number) => `${compact(changes / seconds)}/s`;
   return (

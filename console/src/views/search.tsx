@@ -3,15 +3,27 @@
 
 import { Search, SearchX } from "lucide-preact";
 import { useEffect, useState } from "preact/hooks";
-import { type Bytes, EMPTY, escape, label, slice, unescape } from "../api/bytes";
-import { type Match, type Query, search } from "../api/store";
+import {
+  type Bytes,
+  EMPTY,
+  escape,
+  fromText,
+  label,
+  slice,
+  toPlainText,
+  toText,
+  unescape,
+} from "../api/bytes";
+import { type Match, type Query, get, search } from "../api/store";
 import { Badge, Card, Empty, Failure, Heading, Loading, Note } from "../ui/basics";
 import { Progress } from "../ui/dialog";
 import { count, size } from "../ui/format";
 import { go, link, route } from "../ui/route";
-import { isSecretKey } from "../values/formats";
+import { inspect, isSecretKey } from "../values/formats";
 
 const PAGE_SIZE = 100;
+/** Larger values are not read to find out whether they are secrets, so they get no excerpt. */
+const MAX_INSPECTED_BYTES = 100_000;
 
 export function SearchView() {
   const at = route.value;
@@ -25,12 +37,15 @@ export function SearchView() {
   const submit = (event: SubmitEvent) => {
     event.preventDefault();
     const form = new FormData(event.currentTarget as HTMLFormElement);
-    const [q, prefix] = ["q", "prefix"].map((name) => unescape(String(form.get(name))));
-    const url = at.with({ q, prefix, in: form.has("values") ? undefined : "keys" });
+    const escapes = form.has("escapes") ? 1 : 0;
+    const q = (escapes ? unescape : fromText)(String(form.get("q")));
+    const prefix = unescape(String(form.get("prefix")));
+    const url = at.with({ q, prefix, escapes, in: form.has("values") ? undefined : "keys" });
     if (url === at.with({})) setSubmits(submits + 1);
     else go(url);
   };
   const id = at.with({});
+  const literal = at.number("escapes") ? undefined : toPlainText(query.text);
   return (
     <>
       <Heading title="Search" />
@@ -50,7 +65,7 @@ export function SearchView() {
           ref={focusOnce}
           aria-label="Text to find"
           placeholder="Text to find"
-          defaultValue={escape(query.text)}
+          defaultValue={literal ?? escape(query.text)}
           spellcheck={false}
         />
         <input
@@ -63,6 +78,9 @@ export function SearchView() {
         <label>
           <input type="checkbox" name="values" defaultChecked={query.inValues} /> Also in values
         </label>
+        <label>
+          <input type="checkbox" name="escapes" defaultChecked={literal === undefined} /> Escapes
+        </label>
         <button class="primary">
           <Search size={15} />
           Search
@@ -74,7 +92,8 @@ export function SearchView() {
         <div class="card">
           <Empty icon={Search} title="Find text in keys and values">
             <p>
-              The search runs on the server and ignores case. Write a byte as <code>\xff</code>.
+              The search runs on the server and ignores case. With Escapes, <code>\xff</code> stands
+              for a byte, and <code>\\</code> for a backslash.
             </p>
           </Empty>
         </div>
@@ -88,8 +107,29 @@ function focusOnce(input: HTMLInputElement | null) {
   if (input) queueMicrotask(() => input.focus());
 }
 
+interface Found extends Match {
+  /** What stands in place of the excerpt, if that must not be shown. */
+  concealment?: string;
+}
+
+/** Conceals the excerpt of a value that the key's own page would conceal. */
+async function conceal(match: Match, revision: number, signal: AbortSignal): Promise<Found> {
+  const { key, excerpt, version } = match;
+  if (!excerpt) return match;
+  if (version.size > MAX_INSPECTED_BYTES) return { ...match, concealment: "Matches a large value" };
+
+  const kv =
+    excerpt.length === version.size
+      ? { ...version, value: excerpt }
+      : await get(key, revision, signal);
+  if (kv?.revision !== version.revision)
+    return { ...match, concealment: "Matches an earlier value" };
+  const isSecret = isSecretKey(excerpt) || (await inspect(key, kv.value)).isSecret;
+  return isSecret ? { ...match, concealment: "Matches a hidden value" } : match;
+}
+
 interface State {
-  matches: Match[];
+  matches: Found[];
   /** Where to continue; `undefined` at the end. */
   next?: Bytes;
   examined: number;
@@ -111,7 +151,14 @@ function Results({ query }: { query: Query }) {
   useEffect(() => {
     if (!isRunning) return;
     const controller = new AbortController();
-    const step = search(query, next!, wanted - matches.length, controller.signal).then(
+    const { signal } = controller;
+    const found = search(query, next!, wanted - matches.length, signal).then(async (step) => ({
+      ...step,
+      matches: await Promise.all(
+        step.matches.map((match) => conceal(match, query.revision, signal)),
+      ),
+    }));
+    const step = found.then(
       (step): State => ({
         ...step,
         matches: [...matches, ...step.matches],
@@ -143,35 +190,52 @@ function Results({ query }: { query: Query }) {
   return (
     <Card title={title} aside={aside}>
       <ul class="list matches">
-        {matches.map(({ key, version, excerpt }) => (
+        {matches.map(({ key, version, excerpt, concealment }) => (
           <li>
             <a class="key" href={link("keys", { key, rev: query.revision })}>
-              {key.length > 200 ? label(key) : marked(key, query.text)}
+              {key.length > 200 ? label(key) : marked(key, query.text, escape)}
             </a>
             <span class="muted">{size(version.size)}</span>
             {excerpt &&
-              (isSecretKey(key) || isSecretKey(excerpt) ? (
+              (concealment ? (
                 <div>
-                  <Badge>Matches a hidden value</Badge>
+                  <Badge>{concealment}</Badge>
                 </div>
               ) : (
-                <code class="muted">{marked(excerpt, query.text)}</code>
+                <code class="muted">{marked(excerpt, query.text, asInValue)}</code>
               ))}
           </li>
         ))}
       </ul>
-      {error && <Failure error={error} />}
+      {error && <Failure error={error} reload={toggle} />}
       {matches.length === 0 && isRunning && <Loading />}
       {matches.length === 0 && next === undefined && <Empty icon={SearchX} title="Nothing found" />}
     </Card>
   );
 }
 
+/** Text as a value's page shows it. An excerpt may begin or end within a character. */
+const asInValue = (bytes: Bytes) =>
+  bytes.replace(
+    /(?:[\n\t -~]|[\xc2-\xf4][\x80-\xbf]+)+|[^]/g,
+    (part) => toPlainText(part as Bytes) ?? escape(part as Bytes),
+  );
+
+/** Folds the case of letters as the server does, which keeps the length of each. */
+const folded = (bytes: Bytes) =>
+  bytes.replace(/[A-Z]|[\xc2-\xf4][\x80-\xbf]+/g, (letter) => {
+    const lower = fromText(
+      toText(letter as Bytes)
+        ?.toUpperCase()
+        .toLowerCase() ?? "",
+    );
+    return lower.length === letter.length ? lower : letter;
+  });
+
 /** Highlights the first occurrence of the text. */
-function marked(bytes: Bytes, text: Bytes) {
-  const lower = (bytes: Bytes) => bytes.replace(/[A-Z]+/g, (letters) => letters.toLowerCase());
-  const at = lower(bytes).indexOf(lower(text));
-  if (at < 0) return escape(bytes);
+function marked(bytes: Bytes, text: Bytes, show: (bytes: Bytes) => string) {
+  const at = folded(bytes).indexOf(folded(text));
+  if (at < 0) return show(bytes);
   const [before, match, after] = [
     slice(bytes, 0, at),
     slice(bytes, at, at + text.length),
@@ -179,9 +243,9 @@ function marked(bytes: Bytes, text: Bytes) {
   ];
   return (
     <>
-      {escape(before)}
-      <mark>{escape(match)}</mark>
-      {escape(after)}
+      {show(before)}
+      <mark>{show(match)}</mark>
+      {show(after)}
     </>
   );
 }

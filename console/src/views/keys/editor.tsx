@@ -4,11 +4,11 @@
 import { useMemo, useState } from "preact/hooks";
 import * as bytes from "../../api/bytes";
 import { type Bytes, EMPTY } from "../../api/bytes";
-import { type KeyValue, commit, get } from "../../api/store";
+import { type KeyValue, commit, get, timeToLive } from "../../api/store";
 import { Choice, Note } from "../../ui/basics";
-import { Dialog, Field } from "../../ui/dialog";
+import { Checkbox, Dialog, Field } from "../../ui/dialog";
 import { count } from "../../ui/format";
-import { useQuery } from "../../ui/query";
+import { refresh, useOnce } from "../../ui/query";
 import { go, link } from "../../ui/route";
 import { Concealed, Diff } from "../../ui/value";
 import { attempt, indentJson, inspect } from "../../values/formats";
@@ -16,6 +16,14 @@ import { attempt, indentJson, inspect } from "../../values/formats";
 /** How the text area represents bytes. `encode` returns `undefined` if that would lose some. */
 const ENCODINGS = {
   Text: { encode: bytes.toPlainText, decode: bytes.fromText },
+  // A text area has only `\n`.
+  CRLF: {
+    encode: (value: Bytes) =>
+      /(?<!\r)\n/.test(value)
+        ? undefined
+        : bytes.toPlainText(value.replaceAll("\r\n", "\n") as Bytes),
+    decode: (text: string) => bytes.fromText(text.replaceAll("\n", "\r\n")),
+  },
   Escaped: {
     encode: (value: Bytes) => bytes.escape(value, { keepLines: true }),
     decode: bytes.unescape,
@@ -25,6 +33,18 @@ const ENCODINGS = {
 
 type Encoding = keyof typeof ENCODINGS;
 
+const HINTS: Partial<Record<Encoding, string>> = {
+  CRLF: "Lines end with CRLF, as on Windows, and are saved that way.",
+  Escaped: "In this encoding, \\x00 stands for a byte, and \\\\ for one backslash.",
+};
+
+/** What an attempt to save has found instead of the version that was edited. */
+interface Conflict {
+  key: Bytes;
+  theirs: KeyValue | null;
+  hasLeaseEnded: boolean;
+}
+
 interface Draft {
   encoding: Encoding;
   text: string;
@@ -33,10 +53,24 @@ interface Draft {
 /** More than any member accepts. */
 const MAX_FILE_BYTES = 16 << 20;
 
-/** Uses the wanted encoding if it fits. */
+/** Uses the wanted encoding if it fits, and otherwise the plainest one that does. */
 function draftOf(value: Bytes, wanted: Encoding = "Text"): Draft {
-  const text = ENCODINGS[wanted].encode(value);
-  return text === undefined ? draftOf(value, "Escaped") : { encoding: wanted, text };
+  for (const encoding of [wanted, "Text", "CRLF"] as const) {
+    const text = ENCODINGS[encoding].encode(value);
+    if (text !== undefined) return { encoding, text };
+  }
+  return { encoding: "Escaped", text: ENCODINGS.Escaped.encode(value) };
+}
+
+function explain({ theirs, hasLeaseEnded }: Conflict, base?: KeyValue): string {
+  if (theirs)
+    return base
+      ? `Somebody else changed this key at revision ${count(theirs.revision)}.`
+      : "This key already exists.";
+  const cause = hasLeaseEnded
+    ? "The key's lease has ended, which deleted the key."
+    : "Somebody else has deleted this key.";
+  return base?.lease ? `${cause} It would come back without a lease, and never expire.` : cause;
 }
 
 const isJson = (text: string) => attempt(() => JSON.parse(text)) !== undefined;
@@ -47,9 +81,8 @@ export function Editor({ of, base }: { of: Bytes; base?: KeyValue }) {
   const [draft, setDraft] = useState(original);
   const [key, setKey] = useState(of);
   const [problem, setProblem] = useState<string>();
-  /** What the last attempt found instead of `base`, and what it tried to write. */
-  const [conflict, setConflict] = useState<{ key: Bytes; theirs: KeyValue | null; mine: Bytes }>();
-  const inspected = useQuery(() => inspect(of, base?.value ?? EMPTY), []).data;
+  const [conflict, setConflict] = useState<Conflict>();
+  const inspected = useOnce(() => inspect(of, base?.value ?? EMPTY), []).data;
   const found = conflict?.key === key ? conflict : undefined;
   /** The conflict that the user has agreed to overwrite. A second Enter must not do that. */
   const [accepted, setAccepted] = useState<object>();
@@ -58,7 +91,13 @@ export function Editor({ of, base }: { of: Bytes; base?: KeyValue }) {
   const save = async () => {
     const [mine, expected] = [value(), (found ? found.theirs : base)?.revision ?? 0];
     if (!(await commit([{ key, expected, value: mine }]))) {
-      return setConflict({ key, theirs: await get(key, 0), mine });
+      const theirs = await get(key, 0);
+      // An earlier attempt may have succeeded although its response was lost.
+      if (theirs?.value !== mine) {
+        const lease = !theirs && base?.lease ? await timeToLive(base.lease, false) : undefined;
+        refresh();
+        return setConflict({ key, theirs, hasLeaseEnded: !!lease && lease.remaining < 0 });
+      }
     }
     go(link("keys", { key }));
     return base ? "The value is saved." : "The key is created.";
@@ -69,7 +108,7 @@ export function Editor({ of, base }: { of: Bytes; base?: KeyValue }) {
       converted?.encoding === encoding
         ? undefined
         : converted
-          ? "The value has bytes that plain text cannot hold."
+          ? "The value has bytes or line ends that this encoding cannot hold."
           : "The hex digits are incomplete.",
     );
     if (converted?.encoding === encoding) setDraft(converted);
@@ -81,12 +120,17 @@ export function Editor({ of, base }: { of: Bytes; base?: KeyValue }) {
       setDraft(draftOf(bytes.fromArray(new Uint8Array(await file.arrayBuffer()))));
   };
 
-  const isText = draft.encoding === "Text";
+  /** It is `undefined` while hex digits are incomplete. */
+  const typed = useMemo(() => attempt(value), [draft]);
   const hasJson = useMemo(
-    () => isText && /^\s*[[{]/.test(draft.text) && isJson(draft.text),
-    [draft],
+    () => /^\s*[[{]/.test(typed ?? "") && isJson(bytes.toText(typed!) ?? ""),
+    [typed],
   );
-  const options = Object.keys(ENCODINGS).map((name) => [name, name] as [Encoding, string]);
+  const isText = draft.encoding === "Text" || draft.encoding === "CRLF";
+  const encodings = (Object.keys(ENCODINGS) as Encoding[]).filter(
+    (name) => name !== "CRLF" || [original.encoding, draft.encoding].includes(name),
+  );
+  const options = encodings.map((name): [Encoding, string] => [name, name]);
   return (
     <Dialog
       title={base ? `Edit ${bytes.label(of, 80)}` : "New key"}
@@ -113,7 +157,7 @@ export function Editor({ of, base }: { of: Bytes; base?: KeyValue }) {
       <div class="row">
         <Choice name="Encoding" options={options} value={draft.encoding} onChange={convert} />
         <span class="grow" />
-        {hasJson && (
+        {hasJson && isText && (
           <button
             type="button"
             class="quiet"
@@ -143,30 +187,27 @@ export function Editor({ of, base }: { of: Bytes; base?: KeyValue }) {
           />
         </Concealed>
       )}
+      {HINTS[draft.encoding] && <p class="muted">{HINTS[draft.encoding]}</p>}
       {problem && <Note>{problem}</Note>}
-      {inspected?.json && isText && !hasJson && <Note>The value was JSON, and now it is not.</Note>}
+      {inspected?.json && !base?.value.startsWith("k8s\0") && !hasJson && (
+        <Note>The value was JSON, and now it is not.</Note>
+      )}
       {found && (
         <>
           <Note tone="bad">
             <span>
-              <b>Not saved.</b>{" "}
-              {!found.theirs
-                ? "Somebody else has deleted this key."
-                : base
-                  ? `Somebody else changed this key at revision ${count(found.theirs.revision)}.`
-                  : "This key already exists."}{" "}
-              Saving anyway makes these changes:
+              <b>Not saved.</b> {explain(found, base)} Saving anyway makes these changes:
             </span>
           </Note>
-          <Diff of={key} before={found.theirs?.value ?? null} after={found.mine} />
-          <label>
-            <input
-              type="checkbox"
-              checked={accepted === found}
-              onChange={() => setAccepted(accepted === found ? undefined : found)}
-            />{" "}
-            Overwrite their change
-          </label>
+          {typed !== undefined && (
+            <Diff of={key} before={found.theirs?.value ?? null} after={typed} />
+          )}
+          <Checkbox
+            checked={accepted === found}
+            onChange={(checked) => setAccepted(checked ? found : undefined)}
+          >
+            {found.theirs ? "Overwrite their change" : "Create the key again"}
+          </Checkbox>
         </>
       )}
     </Dialog>

@@ -5,9 +5,9 @@ import type { ComponentChildren } from "preact";
 import { type Bytes, label } from "../../api/bytes";
 import * as store from "../../api/store";
 import { Empty, Facts, Loaded, Table } from "../../ui/basics";
-import { Action, Dialog } from "../../ui/dialog";
+import { Action, CHANGED, Confirm } from "../../ui/dialog";
 import { count, size } from "../../ui/format";
-import { refresh, usePages, useQuery } from "../../ui/query";
+import { useOnce, usePages, useQuery } from "../../ui/query";
 import { go, link, route } from "../../ui/route";
 import { Diff, Value } from "../../ui/value";
 import { ChangeBadge } from "../feed";
@@ -207,7 +207,7 @@ function Comparison({
     revision === undefined
       ? null
       : ((await store.get(of, readable(revision), signal))?.value ?? null);
-  const query = useQuery(
+  const query = useOnce(
     (signal) => Promise.all([valueAt(from, signal), valueAt(to, signal)]),
     [of, from, to],
   );
@@ -223,56 +223,69 @@ function Comparison({
   );
 }
 
+type Versions = [latest: store.KeyValue | null, old: store.KeyValue | null];
+
 function RestoreDialog({ of, rev }: { of: Bytes; rev: number }) {
-  const query = useQuery(
-    (signal) => Promise.all([store.get(of, 0, signal), store.get(of, rev, signal)]),
-    [of, rev],
-  );
-  const restore = async () => {
-    const [now, old] = query.data!;
+  const load = (signal: AbortSignal) =>
+    Promise.all([store.get(of, 0, signal), store.get(of, rev, signal)]);
+  const run = async ([now, old]: Versions) => {
     if (!(await store.commit([{ key: of, expected: now?.revision ?? 0, value: old!.value }])))
-      throw changed();
+      return CHANGED;
     go(link("keys", { key: of }));
     return "The version is restored.";
   };
   return (
-    <Dialog
+    <Confirm<Versions>
       title={`Restore the value of revision ${count(rev)}?`}
       verb="Restore"
+      guard="store"
       wide
-      blocked={!query.data?.[1]}
-      run={restore}
+      canRun={([, old]) => !!old}
+      {...{ load, run }}
     >
-      <p>
-        This writes a new version of <code class="key">{label(of)}</code>, with these changes to its
-        latest value:
-      </p>
-      <Loaded query={query}>
-        {([now, old]) => <Diff of={of} before={now?.value ?? null} after={old?.value ?? null} />}
-      </Loaded>
-    </Dialog>
+      {([now, old]) => (
+        <>
+          <p>
+            This writes a new version of <code class="key">{label(of)}</code>, with these changes to
+            its latest value:
+          </p>
+          <Diff of={of} before={now?.value ?? null} after={old?.value ?? null} />
+          {!now && old?.lease && (
+            <p>The key had a lease. It comes back without one, and never expires.</p>
+          )}
+        </>
+      )}
+    </Confirm>
   );
 }
 
 function DeleteDialog({ kv }: { kv: store.KeyValue }) {
-  const remove = async () => {
-    if (!(await store.commit([{ key: kv.key, expected: kv.revision, value: null }])))
-      throw changed();
-    return "The key is deleted.";
-  };
+  const { key } = kv;
+  const run = async (shown: store.KeyValue | null) =>
+    (await store.commit([{ key, expected: shown!.revision, value: null }]))
+      ? "The key is deleted."
+      : CHANGED;
   return (
-    <Dialog title="Delete this key?" verb="Delete" danger run={remove}>
-      <p>
-        <code class="key">{label(kv.key)}</code> can be restored from its history until that is
-        compacted.
-      </p>
-    </Dialog>
-  );
-}
-
-function changed() {
-  refresh();
-  return new Error(
-    "Somebody else has changed this key in the meantime, so nothing was done. Look at it again first.",
+    <Confirm<store.KeyValue | null>
+      title="Delete this key?"
+      verb="Delete"
+      guard="store"
+      initial={kv}
+      load={(signal) => store.get(key, 0, signal)}
+      run={run}
+      canRun={(shown) => !!shown}
+    >
+      {(shown) => (
+        <>
+          <p>
+            <code class="key">{label(key)}</code>{" "}
+            {shown
+              ? "can be restored from its history until that is compacted."
+              : "is gone already."}
+          </p>
+          {shown && shown !== kv && <Diff of={key} before={kv.value} after={shown.value} />}
+        </>
+      )}
+    </Confirm>
   );
 }

@@ -16,6 +16,7 @@ import {
   RefreshCw,
   Search,
   Trash2,
+  Undo2,
   Upload,
 } from "lucide-preact";
 import type { ComponentChildren } from "preact";
@@ -23,7 +24,7 @@ import { useState } from "preact/hooks";
 import { type Bytes, directoryOf, escape, label, slice, unescape } from "../../api/bytes";
 import * as store from "../../api/store";
 import { Empty, Heading, Loaded, Note, Table } from "../../ui/basics";
-import { Action, Dialog, dialog } from "../../ui/dialog";
+import { Action, CHANGED, Confirm, dialog } from "../../ui/dialog";
 import { count, plural, size } from "../../ui/format";
 import { refresh, useQuery } from "../../ui/query";
 import { go, link, route } from "../../ui/route";
@@ -31,10 +32,10 @@ import { Editor } from "./editor";
 import { KeyPane } from "./key";
 import { ExportDialog, ImportDialog } from "./transfer";
 import { Tree } from "./tree";
+import { UndeleteDialog } from "./undelete";
 
 /** How many parts of a path are links. */
 const MAX_CRUMBS = 12;
-const COUNT_POLL_MS = 2000;
 
 export function Keys() {
   const at = route.value;
@@ -172,6 +173,11 @@ function DirectoryPane({ prefix, start, rev }: { prefix: Bytes; start: Bytes; re
             Import
           </Action>
         )}
+        {!rev && (
+          <Action icon={Undo2} opens={<UndeleteDialog prefix={prefix} />}>
+            Undelete
+          </Action>
+        )}
         {!rev && prefix && keys > 0 && (
           <Action icon={Trash2} danger opens={<DeletePrefixDialog prefix={prefix} />}>
             Delete all
@@ -254,20 +260,27 @@ function DirectoryPane({ prefix, start, rev }: { prefix: Bytes; start: Bytes; re
 }
 
 function DeletePrefixDialog({ prefix }: { prefix: Bytes }) {
-  const query = useQuery((signal) => store.count(prefix, signal), [prefix], COUNT_POLL_MS);
-  const run = async () => `Deleted ${plural(await store.deletePrefix(prefix), "key")}.`;
-  const verb = query.data ? `Delete ${plural(query.data, "key")}` : "Delete";
+  const run = async ({ revision }: { revision: number }) => {
+    const deleted = await store.deletePrefix(prefix, revision);
+    return deleted === undefined ? CHANGED : `Deleted ${plural(deleted, "key")}.`;
+  };
   return (
-    <Dialog title="Delete a prefix" verb={verb} danger blocked={!query.data} run={run}>
-      <Loaded query={query} denied="Counting the keys needs read permission on the whole prefix.">
-        {(keys) => (
-          <p>
-            This deletes <b>{plural(keys, "key")}</b> with the prefix{" "}
-            <code class="key">{label(prefix)}</code>. Their values stay in the history until it is
-            compacted.
-          </p>
-        )}
-      </Loaded>
-    </Dialog>
+    <Confirm
+      title="Delete a prefix"
+      load={(signal) => store.count(prefix, signal)}
+      verb={({ keys }) => `Delete ${plural(keys, "key")}`}
+      guard="store"
+      run={run}
+      canRun={({ keys }) => keys > 0}
+      denied="Counting the keys needs read permission on the whole prefix."
+    >
+      {({ keys }) => (
+        <p>
+          This deletes <b>{plural(keys, "key")}</b> with the prefix{" "}
+          <code class="key">{label(prefix)}</code>, unless one is written in the meantime. Undelete
+          can bring them back until the history is compacted.
+        </p>
+      )}
+    </Confirm>
   );
 }

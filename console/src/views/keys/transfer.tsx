@@ -1,6 +1,6 @@
 // The dialogs that export and import a prefix, each with a preview.
 
-import { useState } from "preact/hooks";
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import { type Bytes, concat, escape, label, slice, unescape } from "../../api/bytes";
 import { getPage } from "../../api/store";
 import {
@@ -11,15 +11,39 @@ import {
   planImport,
 } from "../../api/transfer";
 import { Badge, Loaded, Note, download, fileName } from "../../ui/basics";
-import { Dialog, Field, Progress } from "../../ui/dialog";
+import { Checkbox, Dialog, Field, Progress } from "../../ui/dialog";
 import { count, plural, size } from "../../ui/format";
-import { refresh, useQuery } from "../../ui/query";
+import { refresh, useOnce } from "../../ui/query";
 
 const PREVIEW_KEYS = 5;
 const PLAN_KEYS = 100;
 const TONES = { new: "good", changed: "warn", unchanged: "plain" } as const;
 
-function useProgress() {
+/** The keys that are about to be written. It takes the focus, so that a second Enter writes nothing. */
+export function PlanPreview({ plan }: { plan: Planned[] }) {
+  const list = useRef<HTMLUListElement>(null);
+  useLayoutEffect(() => list.current!.focus(), []);
+  return (
+    <ul ref={list} class="list preview" tabIndex={0} aria-label="Keys to write">
+      {plan.slice(0, PLAN_KEYS).map(({ key, effect }) => (
+        <li>
+          <code class="key">{label(key)}</code>
+          <Badge tone={TONES[effect]}>{effect}</Badge>
+        </li>
+      ))}
+      {plan.length > PLAN_KEYS && <li class="muted">and {count(plan.length - PLAN_KEYS)} more</li>}
+      {plan.length === 0 && <li class="muted">There is nothing to write.</li>}
+    </ul>
+  );
+}
+
+/** Says which keys were not written, since they had changed after the preview. */
+export function describeSkipped(skipped: { key: Bytes }[]): string {
+  const examples = skipped.slice(0, PREVIEW_KEYS).map(({ key }) => label(key, 60));
+  return `Skipped ${count(skipped.length)} that somebody else changed after the preview: ${examples.join(", ")}`;
+}
+
+export function useProgress() {
   const [state, setState] = useState<{ done: number; total: number }>();
   const bar = state && (
     <Progress {...state}>
@@ -34,7 +58,7 @@ function useProgress() {
 }
 
 export function ExportDialog({ prefix, rev }: { prefix: Bytes; rev: number }) {
-  const query = useQuery(
+  const query = useOnce(
     (signal) => getPage({ prefix, limit: PREVIEW_KEYS, revision: rev }, signal),
     [],
   );
@@ -85,7 +109,7 @@ export function ImportDialog() {
   const [overwrites, setOverwrites] = useState(false);
   const [outcome, setOutcome] = useState<string>();
   const progress = useProgress();
-  const parsed = useQuery(async () => (file ? parseExport(await file.text()) : null), [file]);
+  const parsed = useOnce(async () => (file ? parseExport(await file.arrayBuffer()) : null), [file]);
   const having = (effect: Planned["effect"]) =>
     plan?.filter((entry) => entry.effect === effect) ?? [];
   const changes = [...(overwrites ? having("changed") : []), ...having("new")];
@@ -103,15 +127,7 @@ export function ImportDialog() {
       const skipped = await applyImport(changes, progress.report, signal);
       const done = `Imported ${plural(changes.length - skipped.length, "key")}.`;
       if (skipped.length === 0) return done;
-      const examples = skipped.slice(0, PREVIEW_KEYS).map(({ key }) => label(key, 60));
-      setOutcome(
-        `${done} Skipped ${count(skipped.length)} that somebody else changed after the preview: ${examples.join(", ")}`,
-      );
-    } catch (error) {
-      setOutcome(
-        "The import stopped, and may have written some keys. A new preview shows what is left.",
-      );
-      throw error;
+      setOutcome(`${done} ${describeSkipped(skipped)}`);
     } finally {
       setPreviewed(undefined);
       refresh();
@@ -124,13 +140,14 @@ export function ImportDialog() {
   const choose = (event: Event) => {
     setFile((event.currentTarget as HTMLInputElement).files?.[0]);
     setTarget(undefined);
+    setOverwrites(false);
   };
   return (
     <Dialog
       title="Import keys"
       verb={plan ? `Import ${plural(changes.length, "key")}` : "Preview"}
       wide
-      blocked={!parsed.data || (plan && changes.length === 0)}
+      blocked={!parsed.data?.entries.length || (plan && changes.length === 0)}
       run={run}
     >
       <label class="field">
@@ -148,7 +165,14 @@ export function ImportDialog() {
         />
       )}
       {parsed.data?.entries.every((entry) => !entry.value) && (
-        <Note>The file has no values. Was it made with --keys-only?</Note>
+        <Note>
+          {parsed.data.entries.length
+            ? "The file has no values. Was it made with --keys-only?"
+            : "The file has no keys."}
+        </Note>
+      )}
+      {parsed.data?.isCut && (
+        <Note>The file has only a part of the keys, because --limit has cut it.</Note>
       )}
       {parsed.data?.prefix.endsWith("/") && target && !target.endsWith("/") && (
         <Note>This prefix does not end with a slash, so it is joined directly to each name.</Note>
@@ -162,28 +186,11 @@ export function ImportDialog() {
               </Badge>
             ))}
             <span class="grow" />
-            <label>
-              <input
-                type="checkbox"
-                checked={overwrites}
-                onChange={() => setOverwrites(!overwrites)}
-              />{" "}
+            <Checkbox checked={overwrites} onChange={setOverwrites}>
               Overwrite existing keys
-            </label>
+            </Checkbox>
           </div>
-          {changes.length > 0 && (
-            <ul class="list preview" tabIndex={0} aria-label="Keys to write">
-              {changes.slice(0, PLAN_KEYS).map(({ key, effect }) => (
-                <li>
-                  <code class="key">{label(key)}</code>
-                  <Badge tone={TONES[effect]}>{effect}</Badge>
-                </li>
-              ))}
-              {changes.length > PLAN_KEYS && (
-                <li class="muted">and {count(changes.length - PLAN_KEYS)} more</li>
-              )}
-            </ul>
-          )}
+          <PlanPreview plan={changes} />
         </>
       )}
       {outcome && <Note>{outcome}</Note>}
