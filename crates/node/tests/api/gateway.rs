@@ -50,9 +50,17 @@ async fn members_and_prefixes_are_described_as_json() {
     let member = &response["members"][0];
     assert_eq!((status, &member["status"]["role"]), (200, &json!("ROLE_LEADER")), "{response}");
     assert_eq!(member["status"]["writes"]["buckets"][0]["count"], json!("1"), "{response}");
-    let (status, response) = post(&server, "/balsa/v1/monitor/prefixes", "", "{}").await;
-    let expected = json!([{ "prefix": "YS8=", "keys": "1", "amount": "1" }]);
-    assert_eq!((status, &response["writes"]["prefixes"]), (200, &expected), "{response}");
+
+    // Only the writes of the last seconds count.
+    let writes = until("a recent write", async || {
+        server.kv().await.put(put("a/b", "1")).await.expect("put");
+        let (status, response) = post(&server, "/balsa/v1/monitor/prefixes", "", "{}").await;
+        assert_eq!(status, 200, "{response}");
+        Some(response["writes"].clone()).filter(|writes| !writes["changes"].is_null())
+    })
+    .await;
+    let expected = json!([{ "prefix": "YS8=", "keys": "1", "amount": writes["changes"] }]);
+    assert_eq!(writes["prefixes"], expected, "{writes}");
 }
 
 #[tokio::test]
