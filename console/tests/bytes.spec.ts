@@ -25,6 +25,13 @@ test("an import is decoded strictly, and says what is wrong with its file", asyn
     [etcdctl("absent/"), "The file has no keys"],
     [Buffer.from(`\ufeff${file}`, "utf16le"), "PowerShell"],
     [Buffer.from(exportOf([{ key: "a", value: "\ud800" }])), "lacks a valid key or value"],
+    [
+      Buffer.from('{"format":"balsa-export/1","prefix_base64":"!!","keys":[]}'),
+      "prefix is not valid",
+    ],
+    [Buffer.from(exportOf([{ key: "a", value_base64: "aGVsbG8gd29" }])), "Entry 1 lacks"],
+    [Buffer.from('{"kvs":[{"key":"YQ=="},{"key":"Yg==","Value":"YQ=="}]}'), "Entry 2 lacks"],
+    [Buffer.from(exportOf([{ key: "a", value: "1", value_base64: "Mg==" }])), "Entry 1 lacks"],
     [etcdctl("part/", "--limit=1"), "--limit has cut it"],
   ] as const) {
     await ui.chooseFile(content);

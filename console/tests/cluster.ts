@@ -159,6 +159,14 @@ export class Cluster extends Sandbox {
     return kill(this.members.get(name)!, "SIGKILL");
   }
 
+  /** Replaces a member's data by a backup, and waits until it serves again. */
+  async restore(name: string, backup: string) {
+    await this.kill(name);
+    this.balsa("restore", backup, "--data-dir=restored", ...this.identity(name));
+    this.restart(name, "--data-dir=restored");
+    await expect(() => this.revision()).toPass();
+  }
+
   /** The CPU time that a member has used, in seconds. */
   cpuSeconds(name: string) {
     const fields = readFileSync(`/proc/${this.members.get(name)!.pid}/stat`, "utf8").split(" ");

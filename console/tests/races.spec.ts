@@ -44,6 +44,16 @@ test("the feed reports exactly its gaps, and is not live while its member hangs"
   await expect(ui.main).toContainText("Connecting");
   wake();
   await expect(live).toBeVisible();
+
+  // The restored cluster has passed the feed's revision by the time that the feed is back.
+  cluster.kvctl("snapshot", "save", "before.db");
+  cluster.put({ "quiet/undone": "" });
+  await expect(ui.main).toContainText("quiet/undone");
+  await ui.click("Pause");
+  await cluster.restore("n1", "before.db");
+  for (let n = 0; n < 3; n++) cluster.put({ "quiet/new": "" });
+  await ui.click("Resume");
+  await expect(ui.main).toContainText("The history has been replaced");
 });
 
 test("a prefix and a lease are deleted only as they were shown, and keys come back", async ({
@@ -182,4 +192,34 @@ test("a page that the server ends early is continued, and a failed search is rep
   await ui.go("/search?q=dir");
   await ui.click("Try again");
   await expect(ui.card("3 matches")).toBeVisible();
+});
+
+test("an undelete brings back the last values, and a new key is not somebody else's", async ({
+  ui,
+  start,
+}) => {
+  const cluster = await start({ members: 1 });
+  cluster.put({ "u/a": "a", "u/b": "old", "u/again": "first" });
+  cluster.kvctl("del", "u/a");
+  const first = cluster.revision();
+  cluster.put({ "u/b": "new", "u/c": "c" });
+  cluster.kvctl("del", "--prefix", "u/");
+  await ui.open(`${cluster.url()}/console/#/keys?prefix=u/`);
+  await ui.edit();
+  await ui.click("Undelete");
+  await ui.dialog.getByRole("combobox").selectOption(String(first));
+  await ui.click("Preview", ui.dialog);
+  await expect(ui.dialog).toContainText("Bring back 4 keys");
+  cluster.put({ "u/again": "second" });
+  cluster.kvctl("del", "u/again");
+  await ui.submit("Bring back 4 keys");
+  await expect(ui.page.locator(".toast")).toContainText("Skipped 1");
+  expect(cluster.getAll("u/")).toEqual({ "u/a": "a", "u/b": "new", "u/c": "c" });
+
+  await ui.click("New key");
+  await ui.dialog.getByLabel("Key", { exact: true }).fill("u/flag");
+  await ui.dialog.getByLabel("Value", { exact: true }).fill("on");
+  cluster.kvctl("put", "u/flag", "on", `--lease=${cluster.grant(600)}`);
+  await ui.click("Save", ui.dialog);
+  await expect(ui.dialog).toContainText("This key already exists");
 });

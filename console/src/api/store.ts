@@ -136,8 +136,13 @@ export async function get(key: Bytes, revision: number, signal?: AbortSignal) {
 }
 
 /** Reads several keys at one revision. */
-export async function getAll(keys: Bytes[], signal: AbortSignal): Promise<(KeyValue | null)[]> {
-  const success = keys.map((key) => ({ request_range: { key: toBase64(key) } }));
+export async function getAll(
+  keys: { key: Bytes; at?: number }[],
+  signal: AbortSignal,
+): Promise<(KeyValue | null)[]> {
+  const success = keys.map(({ key, at }) => ({
+    request_range: { key: toBase64(key), revision: at },
+  }));
   const { responses } = await call<Json>("/v3/kv/txn", { success }, { signal });
   return responses.map(({ response_range: { kvs } }: Json) => (kvs ? keyValueOf(kvs[0]) : null));
 }

@@ -7,10 +7,11 @@
 // A prefix, key or value that is not UTF-8 is in a field with the suffix `_base64`.
 
 import { type Bytes, EMPTY, concat, fromBase64, fromText, label, toBase64, toText } from "./bytes";
-import { type Change, type KeyValue, commit, getAll, getPage, timeToLive } from "./store";
+import { type Change, type KeyValue, commit, getAll, getPage, timeToLive, watch } from "./store";
 import { ApiError, Code } from "./transport";
 
 const FORMAT = "balsa-export/1";
+const ETCDCTL_FIELDS = ["key", "value", "create_revision", "mod_revision", "version", "lease"];
 /** The size that a request or a response should have. */
 const BATCH_BYTES = 512 << 10;
 /** etcd's default for the operations in a transaction. */
@@ -72,21 +73,34 @@ export async function exportPrefix(
   return new Blob([head.slice(0, -1), ',"keys":[\n', ...parts, "\n]}\n"]);
 }
 
+/** The revision of the last deletion of each key that has been deleted after a revision. */
+export async function lastDeletions(prefix: Bytes, after: number, signal: AbortSignal) {
+  const deletions = new Map<Bytes, number>();
+  for await (const update of watch({ prefix, after, onlyDeletions: true, lingerMs: 0 }, signal)) {
+    if (update.isLost) throw new Error("The history has been compacted in the meantime");
+    for (const { key, revision } of update.events) deletions.set(key, revision);
+  }
+  return deletions;
+}
+
 /**
- * Finds the keys that a prefix had at a revision, and lacks now. `ended` is the number of further
+ * Finds the last values of the deleted keys that do not exist now. `ended` is the number of further
  * such keys whose lease has ended, so that they would be gone anyway.
  */
 export async function planUndelete(
-  prefix: Bytes,
-  revision: number,
+  deletions: Map<Bytes, number>,
   progress: Progress,
   signal: AbortSignal,
 ) {
   const missing: Planned[] = [];
-  for await (const { kvs } of readPrefix(prefix, revision, progress, signal)) {
+  const wanted = [...deletions].map(([key, revision]) => ({ key, value: EMPTY, at: revision - 1 }));
+  const find = async (batch: typeof wanted) => {
+    const kvs = (await getAll(batch, signal)).filter((kv) => kv !== null);
     const plan = await planImport(kvs, () => {}, signal);
-    for (const entry of plan) if (entry.effect === "new") missing.push(entry);
-  }
+    missing.push(...plan.filter((entry) => entry.effect === "new"));
+    return true;
+  };
+  await inBatches(wanted, find, progress, signal);
   const endedLeases = new Set<string | undefined>();
   for (const lease of new Set(missing.map((entry) => entry.lease))) {
     if (lease && (await timeToLive(lease, false, signal)).remaining < 0) endedLeases.add(lease);
@@ -114,14 +128,20 @@ export function parseExport(content: ArrayBuffer): {
   } catch (error) {
     throw new Error(`The file is not JSON in UTF-8: ${(error as Error).message}`);
   }
-  const ofEtcdctl = (kv: any) => ({ key_base64: kv?.key, value_base64: kv?.value ?? "" });
+  // etcdctl leaves out an empty value, so a misspelt field would pass for one.
+  const ofEtcdctl = (kv: any) =>
+    Object.keys(kv ?? {}).every((name) => ETCDCTL_FIELDS.includes(name)) && {
+      key_base64: kv?.key,
+      value_base64: kv?.value ?? "",
+    };
   // Without any keys, etcdctl prints only the header.
   const kvs = file?.kvs ?? (file?.header?.revision ? [] : undefined);
   const items = file?.format === FORMAT ? file.keys : kvs?.map?.(ofEtcdctl);
   if (!Array.isArray(items)) {
     throw new Error("The file is neither an export nor the output of etcdctl get -w json.");
   }
-  const prefix = bytesOf(file, "prefix") ?? EMPTY;
+  const prefix = "prefix" in file || "prefix_base64" in file ? bytesOf(file, "prefix") : EMPTY;
+  if (prefix === undefined) throw new Error("The file's prefix is not valid.");
   const seen = new Set();
   const entries = items.map((item, index) => {
     const [key, value] = [bytesOf(item, "key"), bytesOf(item, "value")];
@@ -145,10 +165,7 @@ export interface Planned extends Entry {
 export async function planImport(entries: Entry[], progress: Progress, signal: AbortSignal) {
   const plan: Planned[] = [];
   const compare = async (batch: Entry[]) => {
-    const found = await getAll(
-      batch.map(({ key }) => key),
-      signal,
-    );
+    const found = await getAll(batch, signal);
     plan.push(...batch.map((entry, at) => planned(entry, found[at])));
     return true;
   };
@@ -244,13 +261,13 @@ function field(name: string, bytes: Bytes) {
 
 function bytesOf(object: any, name: string): Bytes | undefined {
   const [text, encoded] = [object?.[name], object?.[`${name}_base64`]];
+  // Half of a surrogate pair has no bytes, and would become a replacement character.
+  if (encoded === undefined)
+    return typeof text === "string" && text.isWellFormed() ? fromText(text) : undefined;
   try {
-    // Half of a surrogate pair has no bytes, and would become a replacement character.
-    return typeof text === "string" && text.isWellFormed()
-      ? fromText(text)
-      : typeof encoded === "string"
-        ? fromBase64(encoded)
-        : undefined;
+    // The browser also decodes text with spaces, or with its end cut off.
+    const bytes = fromBase64(encoded);
+    return text === undefined && toBase64(bytes) === encoded ? bytes : undefined;
   } catch {
     return undefined;
   }

@@ -17,7 +17,7 @@ const READ_LOG: Step = {
   command: "journalctl -u balsa -n 100",
 };
 const REPLACE: Step = {
-  text: "To replace the member, stop it, remove it, and add a new one with an empty data directory.",
+  text: "To replace the member, stop it, remove it, and add a new one with an empty data directory. That needs a quorum.",
   view: "members",
 };
 const COMPACT: Step = {
@@ -33,14 +33,18 @@ const BACK_UP: Step = { text: "Take a backup first:", command: "kvctl snapshot s
 export const REMEDIES: Record<string, Step[]> = {
   [LOST_QUORUM]: [
     {
-      text: "Start the missing members, or repair their network. A majority must run. Nothing is lost that way.",
+      text: "Start the missing members, or repair their network. A majority must run. Nothing is lost that way. Until then, nobody can sign in. To find the missing members, ask each for `/readyz`.",
     },
     {
-      text: "Only if their data is gone for good: stop all members, and run this for each that has its data. The survivor is the one with the highest `last_term`, and then the highest `last_index`.",
+      text: "Only if their data is gone for good: stop all members, and run this for each that has its data. The survivor is the one with the highest `last_term`, and then the highest `last_index`. In a tie, take either.",
       command: "balsa inspect --data-dir DIRECTORY",
     },
     {
-      text: "Copy the survivor's directory, and start the survivor once with these flags beside its usual ones. Writes that it lacks are lost, and the other members must not start with their old data again.",
+      text: "Save the survivor's data, and copy the file off the machine:",
+      command: "balsa export survivor.db --data-dir DIRECTORY",
+    },
+    {
+      text: "Start the survivor with these flags beside its usual ones, and leave them out at later starts. Writes that it lacks are lost, and the other members must not start with their old data again.",
       command: "--force-new-cluster --bump-revision 1000000000 --mark-compacted",
     },
     { text: "Add new members with empty data directories.", view: "members" },

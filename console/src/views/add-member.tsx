@@ -21,7 +21,10 @@ const quoted = (word: string) =>
 /** Checks a URL that a member will listen at. */
 function urlOf(text: string, scheme: string): string {
   const url = text.trim().replace(/\/$/, "");
-  if (!new RegExp(`^${scheme}://(\\[[\\da-f:.]+\\]|[\\w.-]+):\\d+$`, "i").test(url))
+  if (
+    !new RegExp(`^${scheme}://(\\[[\\da-f:.]+\\]|[\\w.-]+):\\d+$`, "i").test(url) ||
+    !URL.canParse(url)
+  )
     throw new Error(`Write "${text}" as ${scheme}://HOST:PORT, like the URLs of the other members`);
   return url;
 }
@@ -73,10 +76,12 @@ export function AddMemberDialog({ added }: { added?: Member }) {
       throw new Error(`There is a member ${name} already`);
     const clientUrl = urlOf(form("client"), clientScheme);
 
+    const peerURLs = added?.peer_urls ?? [urlOf(form("peer"), peerScheme)];
+    if (peerURLs.includes(clientUrl))
+      throw new Error("The client URL needs another port than the peer URL");
+
     let id = added?.id;
     if (!id) {
-      const peerURLs = [urlOf(form("peer"), peerScheme)];
-      if (peerURLs[0] === clientUrl) throw new Error("The two URLs need different ports");
       id = (await write("/v3/cluster/member/add", { peerURLs, isLearner: true })).member
         .ID as string;
       await poll();

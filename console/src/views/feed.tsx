@@ -4,7 +4,7 @@
 import { Activity, Pause, Play } from "lucide-preact";
 import { useEffect, useMemo, useState } from "preact/hooks";
 import { type Bytes, escape, label, unescape } from "../api/bytes";
-import { type Event, revisions, watch } from "../api/store";
+import { type Event, get, revisions, watch } from "../api/store";
 import { ApiError } from "../api/transport";
 import { Badge, Card, Empty, Failure, Heading, Loading, Note, Table } from "../ui/basics";
 import { count, plural, size } from "../ui/format";
@@ -52,8 +52,10 @@ interface Log {
   /** Oldest first. */
   events: (Event & { id: number })[];
   total: number;
-  /** All changes up to this revision have arrived, or are in `gap`. It is unset at first. */
-  revision?: number;
+  /** All changes up to this revision have arrived, or are in `gap`. */
+  revision: number;
+  /** The revision at which the feed began. It is unset at first. */
+  began?: number;
   isConnected: boolean;
   /** Why changes may be missing. */
   gap?: string;
@@ -63,7 +65,8 @@ interface Log {
 async function follow(prefix: Bytes, log: Log, signal: AbortSignal) {
   while (!signal.aborted) {
     try {
-      await receive(prefix, log, signal);
+      await recheck(log, signal);
+      while (!signal.aborted) await receive(prefix, log, signal);
     } catch (error) {
       log.isConnected = false;
       if (signal.aborted) return;
@@ -74,13 +77,23 @@ async function follow(prefix: Bytes, log: Log, signal: AbortSignal) {
   }
 }
 
+/** Finds where to go on. While the feed was away, a restore may have replaced the history. */
+async function recheck(log: Log, signal: AbortSignal) {
+  const { oldest, latest } = await revisions(signal);
+  log.began ??= log.revision = Math.max(oldest - 1, latest - RECENT_REVISIONS);
+  if (latest < log.revision) return;
+
+  const last = log.events.at(-1);
+  if (last && oldest <= last.revision && last.revision <= latest) {
+    const stored = await get(last.key, last.revision, signal);
+    if (stored?.revision !== (last.version ? last.revision : undefined))
+      log.gap = `The history has been replaced, as by a restore. Rows up to revision ${count(last.revision)} may have been undone, and changes may be missing.`;
+  }
+  log.revision = Math.min(log.revision, Math.max(last?.revision ?? log.began, oldest));
+}
+
 /** Adds the changes of one watch to the log. */
 async function receive(prefix: Bytes, log: Log, signal: AbortSignal) {
-  if (log.revision === undefined) {
-    const { oldest, latest } = await revisions(signal);
-    log.revision = Math.max(oldest - 1, latest - RECENT_REVISIONS);
-  }
-
   for await (const update of watch({ prefix, after: log.revision, lingerMs: CONFIRM_MS }, signal)) {
     const { revision, events, isLost, isCurrent } = update;
     if (revision < log.revision) {
@@ -104,7 +117,7 @@ async function receive(prefix: Bytes, log: Log, signal: AbortSignal) {
 }
 
 function Changes({ prefix }: { prefix: Bytes }) {
-  const log = useMemo<Log>(() => ({ events: [], total: 0, isConnected: false }), []);
+  const log = useMemo<Log>(() => ({ events: [], total: 0, revision: 0, isConnected: false }), []);
   const [isPaused, setPaused] = useState(false);
   const [, redraw] = useState("");
   useEffect(() => {

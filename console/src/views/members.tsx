@@ -183,6 +183,7 @@ export function OtherConsoles() {
             <>
               {" "}
               <a href={`${url}/console/${location.hash}`}>{nameOf(member)}</a>
+              {member.failure && " (was unreachable)"}
             </>,
           ]
         : [];
@@ -190,8 +191,9 @@ export function OtherConsoles() {
   return others.length ? <>Other members:{others}</> : null;
 }
 
-function roleOf({ status, is_read_replica }: Member): [string, Tone] {
+function roleOf({ name, status, is_read_replica }: Member): [string, Tone] {
   if (is_read_replica) return ["Read replica", "plain"];
+  if (!status && !name) return ["Not started", "warn"];
   if (!status) return ["Unreachable", "bad"];
   return ROLES[status.role] ?? ["Unknown", "plain"];
 }
@@ -276,16 +278,19 @@ function RemoveDialog({ member }: { member: Member }) {
     const voters = cluster.value!.members.filter(
       (other) => !other.is_learner && other.id !== member.id,
     );
-    return { all: voters.length, responding: voters.filter((voter) => voter.status).length };
+    const votes = cluster.value!.members.some(
+      ({ id, is_learner }) => id === member.id && !is_learner,
+    );
+    return { votes, all: voters.length, responding: voters.filter((voter) => voter.status).length };
   };
   const run = () =>
     write("/v3/cluster/member/remove", { ID: member.id }).then(() => `${name} is removed.`);
   return (
     <Confirm title={`Remove ${name}?`} verb="Remove" guard="dialog" {...{ load, run }}>
-      {({ all, responding }) => (
+      {({ votes, all, responding }) => (
         <p>
-          The member stops, and cannot rejoin with its data. This cannot be undone. The cluster then
-          has {plural(all, "voter")}, with {responding} responding.
+          The {votes ? "voter" : "learner"} stops, and cannot rejoin with its data. This cannot be
+          undone. The cluster then has {plural(all, "voter")}, with {responding} responding.
         </p>
       )}
     </Confirm>

@@ -14,6 +14,8 @@ const MAX_PASSWORD_BYTES = 72;
 export function EnableDialog() {
   const users = useOnce(listUsers, []);
   const [isUnderstood, setUnderstood] = useState(false);
+  /** The roles that root gets. They outlast an attempt that fails after deleting root. */
+  const [roles] = useState(new Set(["root"]));
 
   const run = async (form: Form, signal: AbortSignal) => {
     const root = { name: "root", password: newPassword(form) };
@@ -27,10 +29,16 @@ export function EnableDialog() {
       users.reload();
       throw new Error("Somebody has added the user root in the meantime, so nothing was done");
     }
-    const roles = new Set(["root", ...(hasRoot ? await rolesOf("root", signal) : [])]);
-    if (hasRoot) await change("user/delete", { name: "root" });
-    await change("user/add", root);
-    for (const role of roles) await change("user/grant", { user: "root", role });
+    if (hasRoot) for (const role of await rolesOf("root", signal)) roles.add(role);
+    try {
+      if (hasRoot) await change("user/delete", { name: "root" });
+      await change("user/add", root);
+      for (const role of roles) await change("user/grant", { user: "root", role });
+    } catch (error) {
+      throw new Error(
+        `Authentication is still off, and root may be missing or lack its roles (${[...roles].join(", ")}). Confirm again to finish. The cause: ${(error as Error).message}`,
+      );
+    }
     await change("enable", {});
 
     // `kvctl console` logs in by itself, and never gives a token to the page.
@@ -52,10 +60,8 @@ export function EnableDialog() {
       <Loaded query={users}>
         {(users) => (
           <p>
-            Add a user for each of your clients first. There{" "}
-            {users.filter((name) => name !== "root").length === 1 ? "is" : "are"}{" "}
-            {plural(users.filter((name) => name !== "root").length, "user")} beside{" "}
-            <code>root</code>.{" "}
+            Add a user for each of your clients first. The cluster has{" "}
+            {plural(users.filter((name) => name !== "root").length, "ordinary user")}.{" "}
             {users.includes("root") ? (
               <b>This replaces the password of root:</b>
             ) : (

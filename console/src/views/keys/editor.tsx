@@ -89,11 +89,11 @@ export function Editor({ of, base }: { of: Bytes; base?: KeyValue }) {
   const value = () => ENCODINGS[draft.encoding].decode(draft.text);
 
   const save = async () => {
-    const [mine, expected] = [value(), (found ? found.theirs : base)?.revision ?? 0];
-    if (!(await commit([{ key, expected, value: mine }]))) {
+    const [mine, replaced] = [value(), found ? found.theirs : base];
+    if (!(await commit([{ key, expected: replaced?.revision ?? 0, value: mine }]))) {
       const theirs = await get(key, 0);
       // An earlier attempt may have succeeded although its response was lost.
-      if (theirs?.value !== mine) {
+      if (theirs?.value !== mine || theirs.lease !== replaced?.lease) {
         const lease = !theirs && base?.lease ? await timeToLive(base.lease, false) : undefined;
         refresh();
         return setConflict({ key, theirs, hasLeaseEnded: !!lease && lease.remaining < 0 });
@@ -171,6 +171,7 @@ export function Editor({ of, base }: { of: Bytes; base?: KeyValue }) {
           <input
             class="hidden"
             type="file"
+            onClick={(event) => (event.currentTarget.value = "")}
             onChange={(event) => load(event.currentTarget.files?.[0])}
           />
         </label>

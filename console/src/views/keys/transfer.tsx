@@ -142,6 +142,11 @@ export function ImportDialog() {
     setTarget(undefined);
     setOverwrites(false);
   };
+  // Otherwise the browser reports no change if the user corrects the file and chooses it again.
+  const forget = (event: Event) => {
+    (event.currentTarget as HTMLInputElement).value = "";
+    choose(event);
+  };
   return (
     <Dialog
       title="Import keys"
@@ -152,7 +157,7 @@ export function ImportDialog() {
     >
       <label class="field">
         An export, or the output of etcdctl get -w json
-        <input type="file" accept=".json,application/json" onChange={choose} />
+        <input type="file" accept=".json,application/json" onClick={forget} onChange={choose} />
       </label>
       {parsed.error && <Note tone="bad">{parsed.error.message}</Note>}
       {parsed.data && (

@@ -3,7 +3,7 @@
 import { useState } from "preact/hooks";
 import { type Bytes, label } from "../../api/bytes";
 import { revisions, watch } from "../../api/store";
-import { type Planned, applyImport, planUndelete } from "../../api/transfer";
+import { type Planned, applyImport, lastDeletions, planUndelete } from "../../api/transfer";
 import { Loaded, Note } from "../../ui/basics";
 import { Dialog } from "../../ui/dialog";
 import { count, plural } from "../../ui/format";
@@ -44,6 +44,7 @@ export function UndeleteDialog({ prefix }: { prefix: Bytes }) {
   const revision = chosen ?? deletions.data?.[0]?.revision;
   const [previewed, setPreviewed] = useState<{
     revision: number;
+    deleted: Map<Bytes, number>;
     plan: Planned[];
     ended: number;
   }>();
@@ -51,14 +52,23 @@ export function UndeleteDialog({ prefix }: { prefix: Bytes }) {
   const progress = useProgress();
 
   const prepare = async (signal: AbortSignal) => {
+    const deleted = await lastDeletions(prefix, revision! - 1, signal);
     setPreviewed({
       revision: revision!,
-      ...(await planUndelete(prefix, revision! - 1, progress.report, signal)),
+      deleted,
+      ...(await planUndelete(deleted, progress.report, signal)),
     });
   };
-  const apply = async (plan: Planned[], signal: AbortSignal) => {
+  const apply = async (signal: AbortSignal) => {
+    const { plan, deleted } = preview!;
     try {
-      const skipped = await applyImport(plan, progress.report, signal);
+      // The store's guard cannot tell that a key was created and deleted again after the preview.
+      const now = await lastDeletions(prefix, revision! - 1, signal);
+      const isCurrent = ({ key }: Planned) => now.get(key) === deleted.get(key);
+      const skipped = [
+        ...plan.filter((entry) => !isCurrent(entry)),
+        ...(await applyImport(plan.filter(isCurrent), progress.report, signal)),
+      ];
       const done = `Brought back ${plural(plan.length - skipped.length, "key")}.`;
       return skipped.length ? `${done} ${describeSkipped(skipped)}` : done;
     } finally {
@@ -67,7 +77,7 @@ export function UndeleteDialog({ prefix }: { prefix: Bytes }) {
     }
   };
   const run = (_: unknown, signal: AbortSignal) =>
-    (preview ? apply(preview.plan, signal) : prepare(signal)).finally(progress.clear);
+    (preview ? apply(signal) : prepare(signal)).finally(progress.clear);
 
   return (
     <Dialog
@@ -98,7 +108,7 @@ export function UndeleteDialog({ prefix }: { prefix: Bytes }) {
                   </option>
                 ))}
               </select>
-              <small>Keys that exist are never overwritten.</small>
+              <small>Each key gets its last value. Keys that exist are never overwritten.</small>
             </label>
           )
         }
