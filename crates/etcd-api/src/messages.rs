@@ -476,7 +476,7 @@ mod tests {
         }
 
         let metrics = Metrics::default();
-        let connection = metrics.clients().open(None, &pools, None);
+        let connection = metrics.clients().open(None, pools, None);
         let call = Call::begin(&connection, &HeaderMap::new()).expect("there is room for a call");
         RequestReader {
             incoming: BodyReader::new(body.into(), call, Duration::from_secs(60)),
