@@ -32,6 +32,7 @@ test("an import is decoded strictly, and says what is wrong with its file", asyn
     [Buffer.from(exportOf([{ key: "a", value_base64: "aGVsbG8gd29" }])), "Entry 1 lacks"],
     [Buffer.from('{"kvs":[{"key":"YQ=="},{"key":"Yg==","Value":"YQ=="}]}'), "Entry 2 lacks"],
     [Buffer.from(exportOf([{ key: "a", value: "1", value_base64: "Mg==" }])), "Entry 1 lacks"],
+    [Buffer.from('{"kvs":[{"key":"YQ==","key":"Yg=="}]}'), "the same field twice"],
     [etcdctl("part/", "--limit=1"), "--limit has cut it"],
   ] as const) {
     await ui.chooseFile(content);

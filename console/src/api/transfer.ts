@@ -128,6 +128,8 @@ export function parseExport(content: ArrayBuffer): {
   } catch (error) {
     throw new Error(`The file is not JSON in UTF-8: ${(error as Error).message}`);
   }
+  if (repeatsField(text, file))
+    throw new Error("An object in the file has the same field twice. Are two entries joined?");
   // etcdctl leaves out an empty value, so a misspelt field would pass for one.
   const ofEtcdctl = (kv: any) =>
     Object.keys(kv ?? {}).every((name) => ETCDCTL_FIELDS.includes(name)) && {
@@ -153,6 +155,13 @@ export function parseExport(content: ArrayBuffer): {
     return { key, value };
   });
   return { prefix, entries, isCut: file.more === true };
+}
+
+/** `JSON.parse` keeps only the last of two fields with one name, so compare the numbers of fields. */
+function repeatsField(text: string, parsed: unknown): boolean {
+  // Outside of strings, each colon belongs to one field.
+  const fields = (json: string) => json.replace(/\\./g, "").replace(/"[^"]*"|[^":]+/g, "").length;
+  return fields(text) !== fields(JSON.stringify(parsed));
 }
 
 export interface Planned extends Entry {
