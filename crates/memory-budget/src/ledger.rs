@@ -149,7 +149,7 @@ impl Ledger {
         }
     }
 
-    /// Opens an account. Without a name, it is an identity of its own.
+    /// Opens an account. Without a name, it counts as a separate identity.
     pub(crate) fn open(&mut self, name: Option<&ClientIdentity>, weight: u64) -> usize {
         let known = name.and_then(|name| self.named.get(name).copied());
         let identity = known.unwrap_or_else(|| {

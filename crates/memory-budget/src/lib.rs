@@ -134,8 +134,8 @@ impl Pool {
         Pool::new(Limits { common: u64::MAX / 2, reserve: 0, share: u64::MAX, minimum: 0 })
     }
 
-    /// Opens an account that is an identity of its own. The account is closed once all its clones
-    /// and all its permits are dropped.
+    /// Opens an account that counts as a separate identity. The account is closed once all its
+    /// clones and all its permits are dropped.
     pub fn account(&self) -> Account {
         self.weighted_account(None, 1)
     }

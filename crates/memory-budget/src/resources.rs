@@ -49,7 +49,7 @@ pub type Pools = Resources<Pool>;
 pub type Accounts = Resources<Account>;
 
 impl Pools {
-    /// Opens accounts that are an identity of their own.
+    /// Opens accounts that count as a separate identity.
     pub fn accounts(&self) -> Accounts {
         self.open(None)
     }

@@ -46,8 +46,8 @@ pub(super) struct RangeHistory {
 impl RangeHistory {
     /// Starts to read the revisions from `first` to `last`.
     ///
-    /// Each history needs a connection of its own. While one is not read, it could otherwise exhaust
-    /// the connection's flow-control window, and stall the others.
+    /// Each history needs a dedicated connection. On a shared one, a history that is not being read
+    /// could exhaust the flow-control window, and stall the others.
     pub(super) async fn open(
         connection: Connection,
         range: KeyRange,

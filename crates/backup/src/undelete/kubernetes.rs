@@ -18,7 +18,7 @@ const PROTOBUF_MAGIC: &[u8] = b"k8s\0";
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Metadata {
     pub uid: String,
-    /// The UIDs of its owners. Kubernetes deletes an object whose owners are all gone.
+    /// The UIDs in its `ownerReferences`. Kubernetes deletes an object once all its owners are deleted.
     pub owners: Vec<String>,
     /// The object's name, if the object is a namespace.
     pub namespace: Option<String>,

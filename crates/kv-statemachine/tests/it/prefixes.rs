@@ -73,7 +73,7 @@ fn many_changes_are_estimated_from_all_of_their_revisions() {
     let estimates = writes_after(&node, 1);
     assert_eq!(estimates.iter().map(|usage| usage.amount).sum::<u64>(), 8000);
     for (prefix, changes) in [("early/", 2000), ("odd/", 3000), ("even/", 3000)] {
-        let found = estimates.iter().find(|usage| usage.prefix == prefix).expect("it is listed");
+        let found = estimates.iter().find(|usage| usage.prefix == prefix).expect("find prefix");
         assert!(found.amount.abs_diff(changes) < changes / 10, "{found:?}");
     }
 
