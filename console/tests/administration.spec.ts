@@ -1,6 +1,6 @@
 // Growing a cluster, and turning on authentication.
 
-import { expect, test } from "./console";
+import { Console, expect, test } from "./console";
 
 test.describe.configure({ mode: "parallel" });
 
@@ -15,14 +15,17 @@ test("a member is added with the command that the page shows", async ({ ui, page
   await ui.edit();
   await ui.click("Add a member");
   await ui.submit("Add", { "Peer URL": "10.0.0.4", "Client URL": client }, "http://HOST:PORT");
+  await ui.submit("Add", { "Peer URL": "http://10.0.0.4:65536" }, "http://HOST:PORT");
+  await ui.submit("Add", { "Peer URL": client }, "needs another port");
   await ui.dialog.getByLabel("Peer URL").fill(peer);
   await ui.click("Add", ui.dialog);
   await expect(ui.dialog).toContainText("Waiting for n2 to start");
 
   // The command can be shown again after the dialog was closed.
   await ui.click("Close", ui.dialog);
+  await expect(ui.card("Membership")).not.toContainText("Promote");
   await ui.click("Start");
-  await ui.dialog.getByLabel("Client URL").fill(client);
+  await expect(ui.dialog.getByLabel("Client URL")).toHaveValue(client);
   await ui.click("Show the command", ui.dialog);
   const [program, ...flags] = (await ui.dialog.getByLabel("Command").textContent())!.split(
     /[\s\\]+/,
@@ -35,7 +38,17 @@ test("a member is added with the command that the page shows", async ({ ui, page
   await expect(learner.getByText("This member is a learner").first()).toBeVisible();
   await learner.close();
 
+  // A second tab is about to remove the learner, which becomes a voter meanwhile.
+  const other = new Console(await page.context().newPage());
+  await other.open(`${cluster.url()}/console/#/members`, "root");
+  await other.edit();
+  await other.click("Remove", other.row(peer));
+  await expect(other.dialog).toContainText("The learner stops");
   await ui.submit("Promote to a voter");
+  await other.submit("Remove", {}, "This has changed in the meantime");
+  await expect(other.dialog).toContainText("The voter stops");
+  await other.page.close();
+
   await ui.go("/");
   await expect(ui.card("Health")).toContainText("2 of 2 voters respond");
 });
@@ -47,6 +60,8 @@ test("authentication is turned on without locking root out, and off again", asyn
 }) => {
   const cluster = await start({ members: 1 });
   cluster.kvctl("user", "add", "root", "--no-password");
+  cluster.kvctl("role", "add", "audit");
+  cluster.kvctl("user", "grant-role", "root", "audit");
   ui.expectsRejections = true;
   await ui.open(`${cluster.url()}/console/#/access`);
   await ui.edit();
@@ -58,9 +73,13 @@ test("authentication is turned on without locking root out, and off again", asyn
     { Password: "secret", "Password again": "secrte" },
     "The two passwords differ",
   );
-  await ui.submit("Turn on", { "Password again": "secret" });
+  // The first attempt ends after root has been deleted.
+  await page.route("**/auth/user/add", (route) => route.abort(), { times: 1 });
+  await ui.submit("Turn on", { "Password again": "secret" }, "Authentication is still off");
+  await ui.submit("Turn on");
   await expect(ui.main).not.toContainText("Authentication is off");
   expect(cluster.kvctl("--user=root:secret", "auth", "status").toString()).toContain("true");
+  expect(cluster.kvctl("--user=root:secret", "user", "get", "root").toString()).toContain("audit");
 
   // A window that a page opens gets a copy of its session, as a duplicated tab does.
   const [copy] = await Promise.all([

@@ -1,5 +1,6 @@
 // Files and values as people have them keep their bytes, or are refused with the cause.
 
+import { writeFileSync } from "node:fs";
 import { expect, test } from "./console";
 
 test.describe.configure({ mode: "parallel" });
@@ -101,4 +102,38 @@ test("editing, searching and the formats agree on what a value says", async ({
   await expect(ui.dialog).toContainText("The value was JSON, and now it is not");
   await ui.submit("Save", { Value: '{\n"path": "D:\\\\data"\n}' });
   expect(cluster.getAll("windows")).toEqual({ windows: '{\r\n"path": "D:\\\\data"\r\n}' });
+});
+
+test("an import and the editor read a file again after it has been corrected", async ({
+  ui,
+  page,
+  start,
+}) => {
+  const cluster = await start({ members: 1 });
+  cluster.put({ key: "old" });
+  const path = test.info().outputPath("file.json");
+  const choose = async (content: string) => {
+    writeFileSync(path, content);
+    const input = ui.dialog.locator("input[type=file]");
+    // A browser reports no change if the input has that file already.
+    await input.dispatchEvent("click");
+    await input.dispatchEvent("cancel");
+    await expect(input).toHaveValue("");
+    await input.setInputFiles(path);
+  };
+  await ui.open(`${cluster.url()}/console/#/keys`);
+  await ui.edit();
+  await ui.click("Import");
+  await choose(exportOf([]));
+  await expect(ui.dialog).toContainText("The file has no keys");
+  await choose(exportOf([{ key: "a", value: "1" }]));
+  await expect(ui.dialog).toContainText("The file has 1 key");
+  await ui.click("Cancel", ui.dialog);
+
+  await ui.go("/keys?key=key");
+  await ui.click("Edit");
+  for (const content of ["first", "second"]) {
+    await choose(content);
+    await expect(page.getByRole("textbox", { name: "Value" })).toHaveValue(content);
+  }
 });

@@ -10,6 +10,8 @@ const BATCH = KEYS ? 2000 : 200;
 const PADDING = KEYS ? "" : "x".repeat(4500);
 /** How long the CPU time of a member is measured. */
 const MEASURED_SECONDS = 20;
+/** The overview has the member scan its keys now and then. This includes the first scan. */
+const OVERVIEW_SECONDS = 180;
 
 const name = (n: number) => String(n).padStart(7, "0");
 
@@ -126,10 +128,10 @@ test(
       await cluster.post("/v3/auth/user/add", { name: `user${n}`, options: { no_password: true } });
     }
     /** The share of a core that the member uses during the next seconds. */
-    const load = async () => {
+    const load = async (seconds = MEASURED_SECONDS) => {
       const before = cluster.cpuSeconds("n1");
-      await page.waitForTimeout(1000 * MEASURED_SECONDS);
-      return (cluster.cpuSeconds("n1") - before) / MEASURED_SECONDS;
+      await page.waitForTimeout(1000 * seconds);
+      return (cluster.cpuSeconds("n1") - before) / seconds;
     };
     // The member first digests the writes.
     await load();
@@ -150,7 +152,7 @@ test(
       await ui.go(route);
       await ui.main.getByText(text).first().waitFor();
       const took = Date.now() - began;
-      const cost = (await load()) - idle;
+      const cost = (await load(route === "/" ? OVERVIEW_SECONDS : undefined)) - idle;
       console.log(
         `${route}: usable after ${took} ms, costs ${(100 * cost).toFixed(1)} % of a core`,
       );

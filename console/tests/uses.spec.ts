@@ -34,15 +34,18 @@ for (const [way, setup] of Object.entries(WAYS)) {
     test("the overview shows health, load, prefixes and clients", unary, async ({ ui }) => {
       await expect(ui.card("Health")).toContainText("3 of 3 voters respond");
       await expect(ui.card("Members").locator(ui.row("Leader"))).toContainText(cluster.leader());
-      await expect(async () => {
-        cluster.put({ "busy/a": "x".repeat(5000), "busy/b": "y" });
-        await expect(ui.card("Requests per second")).toContainText(/Writes (0\.)?0*[1-9]/, {
-          timeout: 300,
-        });
-      }).toPass();
-      await expect(ui.card("Most writes")).toContainText("busy/");
-      await expect(ui.card("Most space")).toContainText("busy/");
-      await expect(ui.card("Busiest clients")).toContainText("127.");
+      // Rates cover only the last seconds, so the writes go on until each card has shown them.
+      for (const [card, text] of [
+        ["Requests per second", /Writes (0\.)?0*[1-9]/],
+        ["Most writes", "busy/"],
+        ["Most space", "busy/"],
+        ["Busiest clients", "127."],
+      ] as const) {
+        await expect(async () => {
+          cluster.put({ "busy/a": "x".repeat(5000), "busy/b": "y" });
+          await expect(ui.card(card)).toContainText(text, { timeout: 300 });
+        }).toPass({ intervals: [200] });
+      }
     });
 
     test(

@@ -90,6 +90,11 @@ export function Dialog({
   const id = useId();
   useLayoutEffect(() => element.current!.showModal(), []);
   useEffect(() => () => controller.abort(), []);
+  // The dialog is unmounted a while after it has closed, and an operation must not go on meanwhile.
+  const close = () => {
+    controller.abort();
+    element.current?.close();
+  };
 
   const submit = async (event: SubmitEvent) => {
     event.preventDefault();
@@ -100,7 +105,7 @@ export function Dialog({
       const text = await run((name) => String(form.get(name) ?? ""), controller.signal);
       if (text === undefined) return setState({});
       toast.value = { text };
-      element.current?.close();
+      close();
       refresh();
     } catch (error) {
       if (!controller.signal.aborted) return setState({ error: error as Error });
@@ -125,7 +130,7 @@ export function Dialog({
   });
   // The back button leaves the dialog too.
   useEffect(() => {
-    const leave = () => keepsOpen || state.isBusy || element.current?.close();
+    const leave = () => keepsOpen || state.isBusy || close();
     addEventListener("hashchange", leave);
     return () => removeEventListener("hashchange", leave);
   });
@@ -135,6 +140,8 @@ export function Dialog({
       class={required ? "required" : wide ? "wide" : undefined}
       aria-labelledby={id}
       onKeyDown={onKeyDown}
+      // A file input has an event of this name too, which bubbles.
+      onCancel={(event) => event.target === element.current && !required && close()}
       onClose={() => required || (dialog.value = null)}
     >
       <form onSubmit={submit}>
@@ -148,7 +155,7 @@ export function Dialog({
             </span>
           )}
           {!required && (
-            <button type="button" onClick={() => element.current!.close()}>
+            <button type="button" onClick={close}>
               {cancel}
             </button>
           )}

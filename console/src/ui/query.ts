@@ -22,7 +22,7 @@ type Load<T> = (signal: AbortSignal) => Promise<T>;
  */
 const MIN_PAUSE_MS = 2000;
 const MAX_PAUSE_MS = 30_000;
-const PAUSE_FACTOR = 50;
+const PAUSE_FACTOR = 100;
 
 const refreshes = signal(0);
 

@@ -61,9 +61,19 @@ function commandFor(added: Member, name: string, clientUrl: string): string {
   return ["balsa", ...flags.map(quoted)].join(" \\\n  ");
 }
 
+interface Plan {
+  id: string;
+  name: string;
+  clientUrl: string;
+}
+
+/** What the user has entered, by member ID. The cluster learns it only when the member starts. */
+const plans = new Map<string, Plan>();
+
 /** With `added`, the member exists already, and only has to be started. */
 export function AddMemberDialog({ added }: { added?: Member }) {
-  const [plan, setPlan] = useState<{ id: string; name: string; clientUrl: string }>();
+  const [plan, setPlan] = useState<Plan>();
+  const earlier = added && plans.get(added.id);
   const { members } = cluster.value!;
   const clientScheme = schemeOf(responder.value?.client_urls);
   const peerScheme = schemeOf(responder.value?.peer_urls);
@@ -86,7 +96,8 @@ export function AddMemberDialog({ added }: { added?: Member }) {
         .ID as string;
       await poll();
     }
-    setPlan({ id, name, clientUrl });
+    plans.set(id, { id, name, clientUrl });
+    setPlan(plans.get(id));
   };
 
   if (!plan) {
@@ -101,7 +112,11 @@ export function AddMemberDialog({ added }: { added?: Member }) {
           The member begins as a learner, so the cluster keeps its quorum while the member copies
           the data.
         </p>
-        <Field label="Name" name="name" initial={`n${members.length + (added ? 0 : 1)}`} />
+        <Field
+          label="Name"
+          name="name"
+          initial={earlier?.name ?? `n${members.length + (added ? 0 : 1)}`}
+        />
         {!added && (
           <Field
             label="Peer URL"
@@ -112,6 +127,7 @@ export function AddMemberDialog({ added }: { added?: Member }) {
         <Field
           label="Client URL"
           name="client"
+          initial={earlier?.clientUrl}
           hint={`Where clients reach it, such as ${clientScheme}://10.0.0.4:2379`}
         />
       </Dialog>

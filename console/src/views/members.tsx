@@ -234,7 +234,7 @@ function MemberActions({ member }: { member: Member }) {
           Start
         </Action>
       )}
-      {member.is_learner && !member.is_read_replica && (
+      {member.name && member.is_learner && !member.is_read_replica && (
         <Action
           worksOnStandby
           opens={confirm(

@@ -50,9 +50,10 @@ const WRITES_AGE: Duration = Duration::from_millis(500);
 ///
 /// The result of a slow scan is cached for longer, so that scanning does not keep the node busy. It
 /// is kept for [`SPACE_AGE_FACTOR`] times the scan's duration. For example, the result of a scan
-/// that took 3 s is reused for 60 s.
+/// that took 3 s is reused for 150 s. A scan sleeps for half of its duration, so scans take at most
+/// 1 % of a core.
 const SPACE_AGE: Duration = Duration::from_secs(10);
-const SPACE_AGE_FACTOR: u32 = 20;
+const SPACE_AGE_FACTOR: u32 = 50;
 
 /// How long a request waits for a new scan of the space usage before it returns the previous
 /// result.
