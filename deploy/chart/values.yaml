@@ -1,4 +1,7 @@
 # Read docs/deploy/kubernetes.md before you change any of these values on a running cluster.
+#
+# Labels, annotations, affinities, node selectors, tolerations, the rules of the network policy, and
+# the values that begin with `extra` may contain templates, such as "{{ .Release.Name }}".
 
 # A parent chart can name this value in the `condition` of its dependency, to turn Balsa off.
 enabled: true
@@ -36,8 +39,8 @@ scaleDownHook:
   # If you disable the hook, you must remove the surplus members yourself before you lower
   # `members`.
   enabled: true
-  resources:
-    requests: {cpu: 10m, memory: 32Mi}
+  # The default requests are 10m and 32Mi; see `resources`.
+  resources: {}
   # Labels and annotations for the hook's pod. If a service mesh injects a sidecar that keeps the
   # hook's Job from finishing, use these to turn the injection off.
   podLabels: {}
@@ -68,10 +71,9 @@ readReplicas:
     size: ""
     className: ""
 
-# Flags for balsa, without the leading "--".
-flags:
-  auto-compaction-retention: 1h
-  metrics: extensive
+# Flags for balsa, without the leading "--". The chart's defaults are auto-compaction-retention=1h and
+# metrics=extensive. A flag or a variable of yours overrides them.
+flags: {}
 
 storage:
   # Kubernetes does not allow changing the values under storage after the installation.
@@ -130,8 +132,8 @@ backup:
   encryption:
     secret: ""
     key: backup.key
-  resources:
-    requests: {cpu: 50m, memory: 64Mi}
+  # The default requests are 50m and 64Mi; see `resources`.
+  resources: {}
 
 # The recorder is a pod that keeps a continuous backup with `kvctl backup record`. It connects with
 # the certificate in backup.secret.
@@ -153,8 +155,8 @@ recorder:
   firstInstallation: false
   # Flags for `kvctl backup record`, without the leading "--", such as `retention: 168h`.
   flags: {}
-  resources:
-    requests: {cpu: 100m, memory: 256Mi}
+  # The default requests are 100m and 256Mi; see `resources`.
+  resources: {}
 # The name of a backup file on the volume backup.claim, from which a new installation is restored.
 # The file is ignored if any member has data. Otherwise the first pod waits until you run
 # `balsa approve-restore` in it. While this is set, recorder.rebuild has no effect.
@@ -223,9 +225,10 @@ startupProbe: {enabled: true, periodSeconds: 2, failureThreshold: 900}
 livenessProbe: {enabled: true, timeoutSeconds: 10, failureThreshold: 6}
 readinessProbe: {enabled: true, periodSeconds: 3, timeoutSeconds: 3}
 
-# A member sizes its caches and queues from limits.memory, if that is set (docs/operations/limits.md).
-resources:
-  requests: {cpu: 200m, memory: 512Mi}
+# A member sizes its caches and queues from limits.memory, or else from requests.memory
+# (docs/operations/limits.md). For a resource that has neither a request nor a limit, the chart
+# requests 200m of CPU or 512Mi of memory.
+resources: {}
 
 # These settings apply to all pods, except that the scale-down hook ignores priorityClassName.
 podLabels: {}

@@ -67,6 +67,7 @@ mod restore;
 mod standby;
 mod time;
 pub mod undelete;
+mod upload;
 
 pub use archive::{Archive, PruneReport, RestorableRange, SnapshotHash, Storage, VerifyReport};
 pub use balsa_raft_storage::files::PartialFile;
@@ -82,6 +83,7 @@ pub use replace::{replace_encrypted_snapshot, replace_snapshot};
 pub use restore::{REVISION_BUMP, RestorePoint, RestoreReport, RestoreRequest};
 pub use standby::{Standby, lag};
 pub use time::Timestamp;
+pub use upload::Upload;
 
 // The crates whose types appear in this crate's signatures.
 pub use {async_trait::async_trait, balsa_client::grpc, balsa_proto as proto, bytes, tonic};

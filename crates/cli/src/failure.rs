@@ -243,6 +243,9 @@ impl Failure {
                 CORRUPT => failure.with_hint(
                     "`kvctl alarm list` shows the member that is corrupt. If no member has that id, the cluster is fenced",
                 ),
+                "etcdserver: authentication failed, invalid user ID or password" => failure.with_hint(
+                    "space and quotation marks around a password count as part of it, also in a file or a variable",
+                ),
                 "etcdserver: user name is empty" => failure.with_hint(
                     "if authentication is enabled, pass --user; a certificate identifies a user only if the \
                      server has --client-cert-auth",

@@ -72,7 +72,7 @@ impl Settings {
     /// A flag names an unknown output format or a domain without SRV records, or the configuration
     /// file is malformed.
     pub(crate) fn resolve(globals: &GlobalFlags) -> Result<Settings, Failure> {
-        Settings::resolve_in(globals, None, environment())
+        Settings::resolve_in(globals, None, environment()?)
     }
 
     /// Like [`Settings::resolve`], for a command with the flag `--cluster`. `cluster` is its value,
@@ -84,7 +84,7 @@ impl Settings {
         globals: &GlobalFlags,
         cluster: Option<bool>,
     ) -> Result<Settings, Failure> {
-        Settings::resolve_in(globals, Some(cluster), environment())
+        Settings::resolve_in(globals, Some(cluster), environment()?)
     }
 
     /// Implements [`Settings::resolve`] and [`Settings::resolve_with_cluster`]. `cluster` is `None`
@@ -114,9 +114,9 @@ impl Settings {
         let hex = from.get_setting("hex", &globals.hex, parse_bool)?;
         let debug = from.get_setting("debug", &globals.debug, parse_bool)?;
         let max_request_bytes =
-            from.get_setting("max-request-bytes", &globals.max_request_bytes, parse_flag_int)?;
+            from.get_setting("max-request-bytes", &globals.max_request_bytes, parse_bytes)?;
         let max_recv_bytes =
-            from.get_setting("max-recv-bytes", &globals.max_recv_bytes, parse_flag_int)?;
+            from.get_setting("max-recv-bytes", &globals.max_recv_bytes, parse_bytes)?;
 
         let user = from.get_setting("user", &globals.user, parse_text)?;
         let password = from.get_setting("password", &globals.password, parse_text)?;
@@ -305,12 +305,13 @@ fn discover(domain: &Domain, is_secure: bool) -> Result<Vec<String>, Failure> {
 
 /// Splits lists of endpoints at their commas.
 pub(crate) fn split_endpoints(lists: &[String]) -> Vec<String> {
-    lists
-        .iter()
-        .flat_map(|list| list.split(','))
-        .map(|endpoint| endpoint.trim().to_owned())
-        .filter(|endpoint| !endpoint.is_empty())
-        .collect()
+    lists.iter().flat_map(|list| balsa_input::list(list)).map(str::to_owned).collect()
+}
+
+/// Parses a number of bytes: an integer in Go's syntax, or a size with a unit.
+pub(crate) fn parse_bytes(text: &str) -> Result<i64, ParseError> {
+    let size = || i64::try_from(balsa_input::size(text).ok()?).ok();
+    parse_flag_int(text).or_else(|error| size().ok_or(error))
 }
 
 /// Returns `setting` as a size limit in bytes if it is positive, and `default` otherwise.
@@ -360,6 +361,13 @@ const ARGUMENT_VARIABLES: [&str; 4] =
 pub(crate) fn argument_variable(name: &str) -> Option<OsString> {
     let value = |prefix| std::env::var_os(format!("{prefix}{name}"));
     PREFIXES.into_iter().filter_map(value).find(|value| !value.is_empty())
+}
+
+/// Like [`argument_variable`], for a value that is not a key. It is [cleaned](balsa_input::clean).
+pub(crate) fn setting_variable(name: &str) -> Option<OsString> {
+    let value = argument_variable(name)?;
+    let value = value.to_str().map_or(value.clone(), |text| balsa_input::clean(text).into());
+    (!value.is_empty()).then_some(value)
 }
 
 /// The sources of settings other than the command line: the environment and the configuration file.
@@ -427,7 +435,8 @@ impl Sources {
     }
 
     fn get(&self, name: &str) -> Option<String> {
-        self.variables.iter().find(|(known, _)| known == name).map(|(_, value)| value.clone())
+        let (_, value) = self.variables.iter().find(|(known, _)| known == name)?;
+        Some(balsa_input::variable_value(name, value).to_owned())
     }
 
     /// Warns about unknown variables.
@@ -504,7 +513,7 @@ impl ConfigFile {
         let explicit =
             flag.map(Path::to_owned).or_else(|| variable(CONFIG_VARIABLE).map(PathBuf::from));
         if let Some(path) = explicit {
-            let text = std::fs::read_to_string(&path);
+            let text = balsa_input::read_text(&path);
             return ConfigFile::parse(&path, &text.map_err(|error| unreadable(&path, &error))?);
         }
 
@@ -514,7 +523,7 @@ impl ConfigFile {
         };
         let path = directory.join(CONFIG_PATH);
 
-        match std::fs::read_to_string(&path) {
+        match balsa_input::read_text(&path) {
             Ok(text) => ConfigFile::parse(&path, &text),
             // A file in an inaccessible directory, such as another user's home, also counts as
             // missing.
@@ -620,11 +629,18 @@ fn line_of(text: &str, key: &str) -> usize {
     text.lines().position(is_of_key).map_or(1, |number| number + 1)
 }
 
-/// The environment variables that are valid UTF-8.
-fn environment() -> Vec<(String, String)> {
-    std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
-        .collect()
+/// The environment variables with settings, and those that locate the configuration file.
+fn environment() -> Result<Vec<(String, String)>, Failure> {
+    let is_setting = |name: &str| {
+        let rest = PREFIXES.iter().find_map(|prefix| name.strip_prefix(prefix));
+        rest.is_some_and(|rest| !ARGUMENT_VARIABLES.contains(&rest))
+    };
+    let variables = balsa_input::variables(is_setting);
+    let mut variables = variables.map_err(|error| Failure::new(ExitKind::BadArguments, error))?;
+    for name in ["HOME", "XDG_CONFIG_HOME"] {
+        variables.extend(std::env::var(name).map(|value| (name.to_owned(), value)));
+    }
+    Ok(variables)
 }
 
 #[cfg(test)]

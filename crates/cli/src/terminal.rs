@@ -66,7 +66,8 @@ pub(crate) fn ask_password(prompt: &str) -> Result<String, Failure> {
 /// Stdin is closed or unreadable.
 pub(crate) fn read_password_line() -> Result<String, Failure> {
     let line = std::io::stdin().lines().next();
-    line.ok_or_else(|| password_failure("EOF"))?.map_err(password_failure)
+    let line = line.ok_or_else(|| password_failure("EOF"))?.map_err(password_failure)?;
+    Ok(balsa_input::password(&line).to_owned())
 }
 
 fn password_failure(why: impl Display) -> Failure {

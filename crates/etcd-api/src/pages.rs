@@ -398,7 +398,8 @@ enum HealthCheck {
     DataCorruption,
     /// The node can read its local state.
     SerializableRead,
-    /// The node can do a linearizable read, and its disk does not hang.
+    /// The node can do a linearizable read, and its disk does not hang. After a start, it has also
+    /// reached all voters that run.
     LinearizableRead,
     /// The node is not a learner, and its cluster is not a standby.
     NonLearner,
@@ -540,7 +541,13 @@ impl HealthCheck {
             HealthCheck::LinearizableRead => {
                 condition::check_clients_may_stay(&pages.diagnosis())?;
                 let read = read_one_key(pages, Consistency::Linearizable).await;
-                read.map_err(|error| error.message())
+                read.map_err(|error| error.message())?;
+                match pages.backend.cluster().replica().unreached_voters().first() {
+                    Some(id) => {
+                        Err(format!("no connection to member {id:x} yet; DNS may be out of date"))
+                    }
+                    None => Ok(()),
+                }
             }
             HealthCheck::NonLearner
                 if pages.backend.cluster().replica().leadership().borrow().role

@@ -73,7 +73,7 @@ async fn serve_connection(incoming: listener::Incoming) {
         service_fn(|request: Request<Incoming>| ready(Ok::<_, Infallible>(respond(request.uri()))));
 
     let mut builder = Builder::new(ContainedExecutor(Scope::Request));
-    builder.http1().keep_alive(false);
+    builder.http1().keep_alive(false).half_close(true);
     // Ignore connection errors: the client sees them, and can report them.
     let _ = builder.serve_connection(TokioIo::new(stream), service).await;
 }

@@ -21,7 +21,7 @@ use balsa_sockets::listener::{
     self, Backlog, BacklogEntry, Connection, Listener, has_data, socket_of,
 };
 use bytes::Bytes;
-use http::{Request, Response, StatusCode, Version, header};
+use http::{Request, Response, StatusCode, Uri, Version, header};
 use http_body::{Frame, SizeHint};
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -50,7 +50,7 @@ const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
 /// also limits the size of a request's headers.
 pub(crate) const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
-/// How long pipelined requests are still served after the client has closed its side.
+/// How long requests are still served after the client has closed its side.
 const HANG_UP_GRACE: Duration = Duration::from_secs(1);
 
 /// A tower service that this server can run. It must always be ready, because backpressure comes
@@ -268,11 +268,14 @@ impl<S: HttpService> ConnectionHandler<S> {
             http2::serve(self, socket, endpoint).await
         } else {
             let duplicate = duplicate(socket.get_ref(), self.settings.duplicated_sockets);
+            // Other calls end at once if their client is gone, or it might still be given a lock.
+            let is_probe = socket.begins_with_read() && duplicate.is_some();
+            let serving = Box::pin(self.serve_http1(socket, endpoint, is_probe));
             tokio::select! {
                 // Check for eviction first, so that no request begins on an evicted connection.
                 biased;
                 () = connection.evicted.cancelled() => Ok(()),
-                ended = Box::pin(self.serve_http1(socket, endpoint)) => ended.map_err(BoxError::from),
+                ended = serving => ended.map_err(BoxError::from),
                 () = until_hung_up(duplicate) => Ok(()),
             }
         };
@@ -324,14 +327,20 @@ impl<S: HttpService> ConnectionHandler<S> {
         Some((socket, endpoint, is_http2))
     }
 
+    /// With `allows_half_close`, a client that has closed its sending side still gets its response,
+    /// as `nc` expects. The caller must then detect a client that has gone.
     async fn serve_http1(
         &self,
         socket: Box<Socket<Connection>>,
         endpoint: Endpoint<S>,
+        allows_half_close: bool,
     ) -> hyper::Result<()> {
         let has_served = AtomicBool::new(false);
 
-        let service = service_fn(move |request: Request<Incoming>| {
+        let service = service_fn(move |mut request: Request<Incoming>| {
+            if let Some(uri) = normalize(request.uri()) {
+                *request.uri_mut() = uri;
+            }
             let endpoint = endpoint.clone();
             let has_served = has_served.swap(true, Ordering::Relaxed);
             async move {
@@ -352,6 +361,7 @@ impl<S: HttpService> ConnectionHandler<S> {
             .timer(TokioTimer::new())
             .header_read_timeout(self.settings.head_timeout)
             .max_buf_size(HTTP1_BUFFER_BYTES)
+            .half_close(allows_half_close)
             // As in Go, since some clients compare header names case-sensitively.
             .title_case_headers(true)
             .serve_connection(TokioIo::new(socket), service)
@@ -379,6 +389,25 @@ impl<S: HttpService> Endpoint<S> {
     pub(crate) fn reject<B>(&self, request: &Request<B>) -> Response<Body> {
         (self.rejection)(is_grpc(request))
     }
+}
+
+/// Decodes the letters, digits, hyphens and underscores that are percent-encoded in a path, so that
+/// it matches its route, as in Go. Returns `None` if the path stays as it is.
+fn normalize(uri: &Uri) -> Option<Uri> {
+    let (start, escaped) = uri.path().split_once('%')?;
+    let mut target = start.to_owned();
+    for piece in escaped.split('%') {
+        let byte = piece.get(..2).and_then(|digits| u8::from_str_radix(digits, 16).ok());
+        match byte.filter(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(byte)) {
+            Some(byte) => target.extend([char::from(byte)].into_iter().chain(piece[2..].chars())),
+            None => target.extend(["%", piece]),
+        }
+    }
+    target.extend(uri.query().into_iter().flat_map(|query| ["?", query]));
+
+    let mut parts = uri.clone().into_parts();
+    parts.path_and_query = Some(target.parse().ok()?);
+    Uri::from_parts(parts).ok()
 }
 
 /// An HTTP/1 response body. The memory for its bytes stays reserved until hyper has written them.
@@ -430,8 +459,8 @@ fn duplicate(connection: &Connection, limit: usize) -> Option<TcpStream> {
 
 /// Returns shortly after the client has closed the connection.
 ///
-/// hyper detects a closed connection only by reading, and it stops reading while a pipelined
-/// request is queued. Without this check, an abandoned call that waits for a lock would keep its
+/// hyper detects a closed connection only by reading. It stops reading while a pipelined request is
+/// queued, or if it allows a half-close. Without this check, an abandoned call that waits for a lock would keep its
 /// connection open forever.
 async fn until_hung_up(socket: Option<TcpStream>) {
     while let Some(socket) = &socket

@@ -143,6 +143,11 @@ impl<S: AsyncRead + Unpin> Socket<S> {
         Ok(is_http2)
     }
 
+    /// Whether the first request has the method `GET` or `HEAD`. Call this after the preface.
+    pub(crate) fn begins_with_read(&self) -> bool {
+        matches!(self.unread.first(), Some(b'G' | b'H'))
+    }
+
     /// Returns when the client disconnects. This is cancel safe.
     ///
     /// Any bytes that the client sends in the meantime are kept for later reads. Once

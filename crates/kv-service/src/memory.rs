@@ -110,15 +110,19 @@ fn system_limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<u64> {
     let mut limit = kib.trim_end_matches("kB").trim().parse::<u64>().ok()? * 1024;
 
     for line in read("/proc/self/cgroup".as_ref()).unwrap_or_default().lines() {
-        let (root, file, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
-            [_, "", group] => ("/sys/fs/cgroup", "memory.max", group),
-            [_, "memory", group] => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes", group),
+        // Above `memory.high`, the kernel throttles a process so much that it seems to hang.
+        let (root, files, group) = match line.splitn(3, ':').collect::<Vec<_>>()[..] {
+            [_, "", group] => ("/sys/fs/cgroup", &["memory.max", "memory.high"][..], group),
+            [_, "memory", group] => {
+                ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"][..], group)
+            }
             _ => continue,
         };
         // A container may see only its own group, mounted as the root.
         for group in Path::new(group.trim_start_matches('/')).ancestors() {
-            let text = read(&Path::new(root).join(group).join(file));
-            limit = limit.min(text.and_then(|text| text.trim().parse().ok()).unwrap_or(limit));
+            let texts =
+                files.iter().filter_map(|file| read(&Path::new(root).join(group).join(file)));
+            limit = texts.filter_map(|text| text.trim().parse().ok()).fold(limit, u64::min);
         }
     }
 
@@ -214,6 +218,8 @@ mod tests {
             ("/sys/fs/cgroup/memory.max", "7000\n"),
         ];
         assert_eq!(limit_with(&nested), Some(5000));
+        let throttled = [("/sys/fs/cgroup/pod/container/memory.high", "4000\n")];
+        assert_eq!(limit_with(&[&nested[..], &throttled].concat()), Some(4000));
         let version_1 = [
             ("/proc/self/cgroup", "5:cpu:/other\n4:memory:/docker/abc\n"),
             ("/sys/fs/cgroup/memory/memory.limit_in_bytes", "3000\n"),

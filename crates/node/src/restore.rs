@@ -388,6 +388,9 @@ impl InitialState for InitialBackup {
 
     fn fetch(&self, _: NodeId, _: &[Caller]) -> Result<Availability, StartError> {
         if self.is_pending() {
+            // On a shared volume, the other members have refused uploads.
+            #[cfg(feature = "server")]
+            balsa_backup::Upload::to(&self.path).accept();
             let path = self.path.display();
             return Ok(Availability::Pending(format!(
                 "{path} does not exist yet. `kvctl snapshot receive {path}` writes it from standard input"
@@ -678,8 +681,8 @@ pub(crate) fn read_complete_member(
     match member.unapplied_entries() {
         0 => Ok(member),
         count => Err(format!(
-            "it may lack the last {count} entries of etcd's log. Start etcd again, stop its \
-             clients, and then take a snapshot or stop etcd with SIGTERM"
+            "it may lack the last {count} entries of etcd's log. Start etcd again, and stop \
+             its clients. Then take a snapshot, or put a key and stop etcd with SIGTERM"
         )),
     }
 }

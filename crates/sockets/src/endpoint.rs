@@ -135,9 +135,11 @@ fn check_host(host: &str) -> Result<(), &'static str> {
     if let Some(inner) = host.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
         let ip = inner.split_once('%').map_or(inner, |(ip, _zone)| ip);
         ip.parse::<Ipv6Addr>().map(drop).map_err(|_| "the brackets contain no IPv6 address")
+    } else if host.contains(char::is_whitespace) {
+        Err("the host contains a space; separate several addresses with commas")
     } else if host.contains(':') {
         Err("an IPv6 address must be in brackets")
-    } else if host.is_empty() || host.contains(char::is_whitespace) {
+    } else if host.is_empty() {
         Err("the host is missing")
     } else {
         Ok(())

@@ -3,14 +3,16 @@
 use std::fmt;
 use std::fs;
 use std::io::{self, ErrorKind};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
 use std::os::unix::fs::FileTypeExt as _;
 use std::os::unix::net as unix;
 use std::path::{Path, PathBuf};
 
 use rustix::net::sockopt;
-use tokio::net::{TcpSocket, TcpStream, UnixSocket, UnixStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream, UnixSocket, UnixStream};
 use tokio_util::either::Either;
+
+use crate::endpoint::Address;
 
 /// A connected socket.
 pub type Socket = Either<TcpStream, UnixStream>;
@@ -54,6 +56,34 @@ impl fmt::Display for ListenAddress {
 }
 
 impl ListenAddress {
+    /// The address to bind for an endpoint. As in Go, `0.0.0.0` stands for all addresses of both
+    /// families.
+    ///
+    /// # Errors
+    ///
+    /// The host is a name other than `localhost`. The address of such a name may change.
+    pub fn resolve(address: &Address) -> Result<ListenAddress, String> {
+        let port = match address {
+            Address::Tcp { port, .. } => *port,
+            Address::Unix(path) => return Ok(ListenAddress::Unix(path.into())),
+        };
+
+        let host = address.host();
+        if let Ok(ip) = host.parse::<IpAddr>().map(|ip| ip.to_canonical()) {
+            let ip = if ip.is_unspecified() { Ipv6Addr::UNSPECIFIED.into() } else { ip };
+            return Ok(SocketAddr::new(ip, port).into());
+        }
+        if host != "localhost" {
+            return Err(format!("expected IP in URL for binding ({host}:{port})"));
+        }
+
+        let found = (host, port).to_socket_addrs();
+        let found: Vec<SocketAddr> =
+            found.map_err(|error| format!("cannot find localhost: {error}"))?.collect();
+        let first = found.iter().find(|address| address.is_ipv4()).or(found.first());
+        first.copied().map(Into::into).ok_or_else(|| "localhost has no address".to_owned())
+    }
+
     /// Binds a socket to the address. Connections are refused until [`BoundSocket::listen`].
     ///
     /// # Errors
@@ -139,6 +169,18 @@ impl Drop for SocketFile {
 pub struct BoundSocket(pub(crate) Either<TcpSocket, (SocketFile, UnixSocket)>);
 
 impl BoundSocket {
+    /// Starts to listen, for a small server that needs neither TLS nor limits per client.
+    ///
+    /// # Errors
+    ///
+    /// This is a Unix socket, or an error of the operating system.
+    pub fn listen_tcp(self, backlog: u32) -> io::Result<TcpListener> {
+        match self.0 {
+            Either::Left(socket) => socket.listen(backlog),
+            Either::Right(_) => Err(io::Error::other("a Unix socket is not supported here")),
+        }
+    }
+
     /// The socket's local address. If it was bound to port 0, this has the port that the system
     /// chose.
     ///

@@ -37,7 +37,66 @@ app.kubernetes.io/component: {{ . }}
 {{- end }}
 
 {{/*
-An object's labels. Takes a list of the root context and any further maps of labels. The user's
+Expands the templates in a map or a list of the user's, and returns it as JSON. Takes a list of the
+root context and the value. As in Bitnami's charts, the value may also be a text with YAML.
+*/}}
+{{- define "balsa.expand" -}}
+{{- $text := last . }}
+{{- if not (kindIs "string" $text) }}
+{{- $text = toYaml $text }}
+{{- end }}
+{{- $parsed := tpl $text (first .) | nindent 2 | print "value:" | fromYaml }}
+{{- with $parsed.Error }}{{ fail (printf "%s in %s" . $text) }}{{ end }}
+{{- toJson $parsed.value }}
+{{- end }}
+
+{{/* Like balsa.expand, for items that go into a longer list. Returns them as lines of YAML. */}}
+{{- define "balsa.items" -}}
+{{- range include "balsa.expand" . | fromJsonArray }}
+- {{ toJson . }}
+{{- end }}
+{{- end }}
+
+{{/*
+A container's resources. Takes a list of the user's resources, and the default requests of CPU and
+memory. A default applies only if the user has set no limit, since it could exceed that limit.
+*/}}
+{{- define "balsa.resources" -}}
+{{- $resources := first . | default dict | deepCopy }}
+{{- $requests := $resources.requests | default dict }}
+{{- range $name, $default := dict "cpu" (index . 1) "memory" (index . 2) }}
+{{- if not (or (hasKey $requests $name) (get ($resources.limits | default dict) $name)) }}
+{{- $_ := set $requests $name $default }}
+{{- else if kindIs "invalid" (get $requests $name) }}
+{{- $_ := unset $requests $name }}
+{{- end }}
+{{- end }}
+{{- set $resources "requests" $requests | toJson }}
+{{- end }}
+
+{{/* The number of bytes in one of Kubernetes' quantities, such as 1.5Gi. */}}
+{{- define "balsa.bytes" -}}
+{{- $text := toString . }}
+{{- $unit := regexFind "[a-zA-Z]*$" $text }}
+{{- $factors := dict "" 1 "m" 1e-3 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- if not (hasKey $factors $unit) }}{{ fail (printf "%s is not a size such as 512Mi" $text) }}{{ end }}
+{{- mulf (trimSuffix $unit $text) (get $factors $unit) | printf "%.0f" }}
+{{- end }}
+
+{{/* A security context as JSON. Bitnami's field `enabled` switches all other fields on or off. */}}
+{{- define "balsa.securityContext" -}}
+{{- $context := . | default dict }}
+{{- dig "enabled" true $context | ternary (omit $context "enabled") dict | toJson }}
+{{- end }}
+
+{{/* The variable that stands for one of balsa's flags. */}}
+{{- define "balsa.variable" -}}
+ETCD_{{ . | upper | replace "-" "_" }}
+{{- end }}
+
+{{/*
+An object's labels. Takes a list of the root context and any further maps of labels, whose templates
+it expands. The user's
 labels cannot replace those that selectors rely on. They are left out of selectors, because a
 selector cannot be changed later.
 */}}
@@ -45,7 +104,7 @@ selector cannot be changed later.
 {{- $root := first . }}
 {{- $labels := include "balsa.selector" (list $root) | fromYaml }}
 {{- range append (rest .) $root.Values.commonLabels }}
-{{- $labels = merge $labels (. | default dict) }}
+{{- $labels = merge $labels (include "balsa.expand" (list $root (. | default dict)) | fromJson) }}
 {{- end }}
 {{- toYaml $labels }}
 {{- end }}

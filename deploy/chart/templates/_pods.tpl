@@ -26,13 +26,75 @@ The parts are combined with `balsa.basePod`. Lists are concatenated, and empty f
 {{- end }}
 {{- end }}
 {{- end }}
+{{- if has .component (list "member" "read-replica") }}
+{{- include "balsa.addUserSettings" (list .root $result.container) }}
+{{- end }}
 {{- $containers := prepend ($result.pod.containers | default list) $result.container -}}
 metadata:
   labels: {{- include "balsa.labels" (list .root (dict "app.kubernetes.io/component" .component) $result.labels $values.podLabels) | nindent 4 }}
-  {{- with merge $result.annotations ($values.podAnnotations | default dict) }}
+  {{- with merge $result.annotations (include "balsa.expand" (list .root ($values.podAnnotations | default dict)) | fromJson) }}
   annotations: {{ toJson . }}
   {{- end }}
 spec: {{- set $result.pod "containers" $containers | toYaml | nindent 2 }}
+{{- end }}
+
+{{/*
+Adds `flags` and `extraEnv` to a server's container. Takes a list of the root context and the
+container, which it changes. A variable of the user's replaces the chart's variable of that name, and
+also the chart's flag, which would override it.
+*/}}
+{{- define "balsa.addUserSettings" -}}
+{{- $container := last . }}
+{{- $env := include "balsa.expand" (list (first .) ((first .).Values.extraEnv | default list)) | fromJsonArray }}
+{{- $names := list }}
+{{- range $env }}{{ $names = append $names .name }}{{ end }}
+{{- if or (has "ETCD_DATA_DIR" $names) (has "ETCD_NAME" $names) }}
+{{- fail "remove ETCD_DATA_DIR and ETCD_NAME from extraEnv: with other values, a member would not find its data" }}
+{{- end }}
+{{- $args := list }}
+{{- range $container.args }}
+{{- if not (has (trimPrefix "--" . | splitList "=" | first | include "balsa.variable") $names) }}
+{{- $args = append $args . }}
+{{- end }}
+{{- end }}
+{{- $kept := list }}
+{{- range $container.env }}
+{{- if not (has .name $names) }}{{ $kept = append $kept . }}{{ end }}
+{{- end }}
+{{- $_ := set $container "args" (include "balsa.flags" (first .).Values.flags | fromYamlArray | concat $args) }}
+{{- $_ := set $container "env" (concat $kept $env) }}
+{{- end }}
+
+{{/*
+The ConfigMap with the defaults of a server. Takes a list of the root context, a suffix, and the
+server's resources. A flag or a variable from any other source overrides these.
+*/}}
+{{- define "balsa.defaults" -}}
+{{- $resources := include "balsa.serverResources" (last .) | fromJson }}
+{{- $defaults := dict "auto-compaction-retention" "1h" "metrics" "extensive" }}
+{{- /* Without a limit, a server would plan for all of its node's memory. It needs at least 128 MiB. */}}
+{{- if and $resources.requests.memory (not (get ($resources.limits | default dict) "memory")) }}
+{{- $_ := set $defaults "memory-limit" (include "balsa.bytes" $resources.requests.memory | int64 | max 134217728) }}
+{{- end }}
+{{- if include "balsa.restoreFile" (first .) | and (eq (index . 1) "-defaults") }}
+{{- /* Clients may have seen revisions that the backup lacks. These force them to list everything again. */}}
+{{- $_ := set $defaults "bump-revision" 1000000000 }}
+{{- $_ := set $defaults "mark-compacted" true }}
+{{- end -}}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "balsa.metadata" (slice . 0 2) | nindent 2 }}
+data:
+  {{- range $flag, $value := $defaults }}
+  {{- /* A flag that is null removes its default. */}}
+  {{- if not (hasKey ((first $).Values.flags | default dict) $flag) }}
+  {{ include "balsa.variable" $flag }}: {{ quote $value }}
+  {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- define "balsa.serverResources" -}}
+{{ include "balsa.resources" (list . "200m" "512Mi") }}
 {{- end }}
 
 {{/*
@@ -60,7 +122,7 @@ pod:
   # Otherwise a Service named etcd or kvctl would make Kubernetes set ETCD_* or KVCTL_* variables,
   # which the binaries read as settings.
   enableServiceLinks: false
-  securityContext: {{ toJson $values.podSecurityContext }}
+  securityContext: {{ include "balsa.securityContext" $values.podSecurityContext }}
   imagePullSecrets:
     {{- $names := list }}
     {{- range concat ($values.global.imagePullSecrets | default list) ($values.image.pullSecrets | default list) }}
@@ -71,13 +133,13 @@ pod:
     {{- end }}
     {{- end }}
     {{- range uniq $names }}
-    - name: {{ quote . }}
+    - name: {{ tpl . $.root | quote }}
     {{- end }}
   {{- if not $isHook }}
   priorityClassName: {{ quote $values.priorityClassName }}
   {{- end }}
-  nodeSelector: {{ toJson $values.nodeSelector }}
-  tolerations: {{ toJson $values.tolerations }}
+  nodeSelector: {{ include "balsa.expand" (list .root $values.nodeSelector) }}
+  tolerations: {{ include "balsa.expand" (list .root $values.tolerations) }}
   volumes:
     {{- if $values.tls.secret }}
     - name: tls
@@ -112,7 +174,7 @@ container:
   image: {{ list $registry $values.image.repository | compact | join "/" }}:{{ $values.image.tag | default .root.Chart.AppVersion }}
   imagePullPolicy: {{ $values.image.pullPolicy }}
   terminationMessagePolicy: FallbackToLogsOnError
-  securityContext: {{ toJson $values.securityContext }}
+  securityContext: {{ include "balsa.securityContext" $values.securityContext }}
   env:
     {{- if $values.tls.secret }}
     - {name: KVCTL_CACERT, value: /tls/ca.crt}
@@ -148,17 +210,17 @@ container:
 {{- end }}
 
 {{/*
-The part that members and read replicas share. It comes last, so that the user's flags and variables
-take precedence. Takes a list of the root context and the suffix of the pods' headless Service.
+The part that members and read replicas share. It comes last, so that `extraEnvFrom` takes
+precedence. Takes a list of the root context and the suffix of the pods' headless Service.
 */}}
 {{- define "balsa.serverPod" -}}
 {{- $values := (first .).Values }}
 {{- $scheme := include "balsa.scheme" (first .) }}
 {{- $url := printf "%s://$(POD).%s" $scheme (include "balsa.host" .) }}
 pod:
-  containers: {{ toJson $values.extraContainers }}
-  initContainers: {{ toJson $values.extraInitContainers }}
-  volumes: {{ toJson $values.extraVolumes }}
+  containers: {{ include "balsa.expand" (list (first .) $values.extraContainers) }}
+  initContainers: {{ include "balsa.expand" (list (first .) $values.extraInitContainers) }}
+  volumes: {{ include "balsa.expand" (list (first .) $values.extraVolumes) }}
 container:
   name: balsa
   args:
@@ -186,15 +248,11 @@ container:
     {{- if $values.rootPassword.secret }}
     - --root-password-file=/root-password/password
     {{- end }}
-    {{- include "balsa.flags" $values.flags | nindent 4 }}
-  envFrom: {{ toJson $values.extraEnvFrom }}
+  envFrom: {{ include "balsa.expand" (list (first .) $values.extraEnvFrom) }}
   env:
     - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
     # This lets `kubectl exec POD -- kvctl` reach the pod's own node.
     - {name: KVCTL_ENDPOINTS, value: "{{ $url }}:2379"}
-    {{- range $values.extraEnv }}
-    - {{ toJson . }}
-    {{- end }}
   ports:
     - {name: client, containerPort: 2379}
     - {name: peer, containerPort: 2380}
@@ -208,7 +266,5 @@ container:
   {{- end }}
   volumeMounts:
     - {name: {{ $values.storage.name }}, mountPath: /var/lib/balsa}
-    {{- range $values.extraVolumeMounts }}
-    - {{ toJson . }}
-    {{- end }}
+    {{- include "balsa.items" (list (first .) $values.extraVolumeMounts) | nindent 4 }}
 {{- end }}

@@ -28,7 +28,7 @@ container:
   env:
     - name: KVCTL_ENDPOINTS
       value: {{ include "balsa.scheme" $root }}://{{ include "balsa.host" (list $root "") }}:2379
-  resources: {{ toJson $root.Values.backup.resources }}
+  resources: {{ include "balsa.resources" (list $root.Values.backup.resources "50m" "64Mi") }}
   volumeMounts:
     - {name: backups, mountPath: /backups}
 {{- end }}

@@ -36,11 +36,15 @@ data:
   ETCD_FIRST_INSTALLATION: "true"
   {{- end }}
 ---
+{{ include "balsa.defaults" (list . "-defaults" .Values.resources) }}
+---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata: {{- include "balsa.metadata" (list . "") | nindent 2 }}
 spec:
-  maxUnavailable: 1
+  # Two members have no quorum without either. A single member must be evictable, or its node could
+  # never be drained.
+  maxUnavailable: {{ eq (int .Values.members) 2 | ternary 0 1 }}
   selector:
     matchLabels: {{- $selector | nindent 6 }}
 ---
@@ -50,11 +54,9 @@ metadata: {{- include "balsa.metadata" (list . "") | nindent 2 }}
 spec:
   replicas: {{ int .Values.members }}
   serviceName: {{ include "balsa.objectName" (list . "-members") }}
-  # No member is ready until a majority is running. Updates still roll one member at a time.
+  # No member is ready until a majority is running. Updates still roll one member at a time, and a
+  # new pod is ready only once it has reached all others, however long DNS keeps their old addresses.
   podManagementPolicy: Parallel
-  # A new pod has a new address, which the others must resolve before the next pod stops. Cluster
-  # DNS caches the old address for up to 30 seconds.
-  minReadySeconds: 30
   persistentVolumeClaimRetentionPolicy: {whenScaled: Retain, whenDeleted: Retain}
   selector:
     matchLabels: {{- $selector | nindent 6 }}
@@ -72,7 +74,7 @@ spec:
 {{- $file := include "balsa.restoreFile" . }}
 {{- $rebuilds := and .Values.recorder.rebuild (not $file) }}
 pod:
-  affinity: {{ toJson .Values.affinity }}
+  affinity: {{ include "balsa.expand" (list . .Values.affinity) }}
   # Members share a node only if there are too few nodes.
   topologySpreadConstraints:
     - topologyKey: kubernetes.io/hostname
@@ -98,15 +100,12 @@ container:
     # Only the pod that bootstraps the cluster reads the file.
     - {{ printf "--restore-from=%s" . | quote }}
     - --wait-for-backup
-    # Clients may have seen revisions that the backup lacks. These flags force them to list
-    # everything again.
-    - --bump-revision=1000000000
-    - --mark-compacted
     {{- end }}
     {{- if $rebuilds }}
     - {{ printf "--restore-from=%s" .Values.recorder.bucket | quote }}
     {{- end }}
   envFrom:
+    - configMapRef: {name: {{ include "balsa.objectName" (list . "-defaults") }}}
     - configMapRef: {name: {{ $name }}}
     # An operator creates this ConfigMap to force a new cluster. The setting is not a Helm value,
     # because a rollback could then force the cluster again.
@@ -118,7 +117,7 @@ container:
     # A removed member may join again only under a new instance id. With the pod's UID as that id, a
     # new pod joins, but a restarted container stays out.
     - {name: ETCD_INSTANCE_ID, valueFrom: {fieldRef: {fieldPath: metadata.uid}}}
-  resources: {{ toJson .Values.resources }}
+  resources: {{ include "balsa.serverResources" .Values.resources }}
   volumeMounts:
     {{- if .Values.restoreFromUpload }}
     - {name: upload, mountPath: /upload}

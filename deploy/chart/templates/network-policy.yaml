@@ -21,13 +21,11 @@ spec:
       from:
         - podSelector:
             matchLabels: {{- include "balsa.selector" (list .) | nindent 14 }}
-        {{- range .Values.networkPolicy.clients }}
-        - {{ toJson . }}
-        {{- end }}
+        {{- include "balsa.items" (list . .Values.networkPolicy.clients) | nindent 8 }}
     {{- /* A rule with an empty list would allow everyone. */}}
     {{- with .Values.networkPolicy.metrics }}
     - ports: [{port: 2381}]
-      from: {{ toJson . }}
+      from: {{ include "balsa.expand" (list $ .) }}
     {{- end }}
   egress:
     - ports: [{port: 2379}, {port: 2380}]
@@ -36,7 +34,5 @@ spec:
             matchLabels: {{- include "balsa.selector" (list . "member") | nindent 14 }}
         - podSelector:
             matchLabels: {{- include "balsa.selector" (list . "read-replica") | nindent 14 }}
-    {{- range .Values.networkPolicy.egress }}
-    - {{ toJson . }}
-    {{- end }}
+    {{- include "balsa.items" (list . .Values.networkPolicy.egress) | nindent 4 }}
 {{- end }}

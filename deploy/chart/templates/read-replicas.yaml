@@ -1,4 +1,8 @@
-{{- if .Values.readReplicas.count }}
+{{- /* Kubernetes deletes the replicas' volumes only if their StatefulSet is scaled down, so it stays for one more upgrade. */}}
+{{- $old := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "balsa.objectName" (list . "-replica")) }}
+{{- if or .Values.readReplicas.count (dig "spec" "replicas" 0 $old) }}
+{{ include "balsa.defaults" (list . "-replica-defaults" (.Values.readReplicas.resources | default .Values.resources)) }}
+---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata: {{- include "balsa.metadata" (list . "-replica") | nindent 2 }}
@@ -18,13 +22,15 @@ spec:
 
 {{- define "balsa.replicaPod" }}
 pod:
-  affinity: {{ toJson .Values.readReplicas.affinity }}
+  affinity: {{ include "balsa.expand" (list . .Values.readReplicas.affinity) }}
 container:
   args: [--read-replica]
+  envFrom:
+    - configMapRef: {name: {{ include "balsa.objectName" (list . "-replica-defaults") }}}
   env:
     # Replicas take only these two settings from the ConfigMap. The others are for bootstrapping.
     {{- range list "ETCD_JOIN" "ETCD_INITIAL_CLUSTER_TOKEN" }}
     - {name: {{ . }}, valueFrom: {configMapKeyRef: {name: {{ include "balsa.fullname" $ }}, key: {{ . }}}}}
     {{- end }}
-  resources: {{ .Values.readReplicas.resources | default .Values.resources | toJson }}
+  resources: {{ .Values.readReplicas.resources | default .Values.resources | include "balsa.serverResources" }}
 {{- end }}

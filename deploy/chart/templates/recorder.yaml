@@ -57,7 +57,7 @@ container:
     httpGet: {path: /readyz, port: metrics}
     periodSeconds: 3
     timeoutSeconds: 3
-  resources: {{ toJson .Values.recorder.resources }}
+  resources: {{ include "balsa.resources" (list .Values.recorder.resources "100m" "256Mi") }}
   volumeMounts:
     # `kvctl backup verify` replays a snapshot here.
     - {name: tmp, mountPath: /tmp}

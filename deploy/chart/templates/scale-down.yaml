@@ -1,14 +1,13 @@
 {{- if .Values.scaleDownHook.enabled }}
-# This hook removes the members whose pods are about to be deleted (docs/adr/0028-chart.md). It runs
-# again after the upgrade, because a surplus pod may have joined in between. It also runs after an
-# installation, which may have found the volumes of a larger cluster. Argo CD runs it as PreSync and
-# PostSync.
+# This hook removes the members whose pods are about to be deleted, and keeps such pods from joining
+# (docs/adr/0028-chart.md). It also runs after an upgrade or an installation, which may have found the
+# volumes of a larger cluster. Argo CD runs it as PreSync and PostSync.
 apiVersion: batch/v1
 kind: Job
 metadata: {{- include "balsa.metadata" (list . "-scale-down") | nindent 2 }}
   annotations:
     helm.sh/hook: pre-upgrade,pre-rollback,post-upgrade,post-rollback,post-install
-    # Run after the hooks of a parent chart, so that a surplus pod has little time to join.
+    # Run after the hooks of a parent chart, so that the upgrade follows at once.
     helm.sh/hook-weight: "1000"
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
     helm.sh/hook-output-log-policy: hook-failed
@@ -25,8 +24,8 @@ spec:
 
 {{- define "balsa.scaleDownPod" }}
 {{- $name := include "balsa.fullname" . }}
-labels: {{ toJson .Values.scaleDownHook.podLabels }}
-annotations: {{ toJson .Values.scaleDownHook.podAnnotations }}
+labels: {{ include "balsa.expand" (list . .Values.scaleDownHook.podLabels) }}
+annotations: {{ include "balsa.expand" (list . .Values.scaleDownHook.podAnnotations) }}
 pod:
   restartPolicy: Never
 container:
@@ -37,5 +36,5 @@ container:
     # The old number of members, which the ConfigMap still has before the upgrade. The ConfigMap
     # does not exist before Argo CD's first sync.
     - {name: KVCTL_SCALE_FROM, valueFrom: {configMapKeyRef: {name: {{ $name }}, key: MEMBERS, optional: true}}}
-  resources: {{ toJson .Values.scaleDownHook.resources }}
+  resources: {{ include "balsa.resources" (list .Values.scaleDownHook.resources "10m" "32Mi") }}
 {{- end }}

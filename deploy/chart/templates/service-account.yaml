@@ -5,6 +5,6 @@ metadata:
   name: {{ include "balsa.serviceAccount" . }}
   namespace: {{ quote .Release.Namespace }}
   labels: {{- include "balsa.labels" (list .) | nindent 4 }}
-  annotations: {{ toJson .Values.serviceAccount.annotations }}
+  annotations: {{ include "balsa.expand" (list . .Values.serviceAccount.annotations) }}
 automountServiceAccountToken: false
 {{- end }}

@@ -16,7 +16,7 @@
 apiVersion: v1
 kind: Service
 metadata: {{- include "balsa.metadata" (list $ .suffix) | nindent 2 }}
-  annotations: {{ toJson .service.annotations }}
+  annotations: {{ include "balsa.expand" (list $ .service.annotations) }}
 spec:
   type: {{ .service.type }}
   {{- with .service.loadBalancerSourceRanges }}

@@ -822,6 +822,17 @@ pub struct TransferLeadershipRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeadershipResponse {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BarJoinsRequest {
+    /// The names of the nodes that may neither join nor become voters for ten minutes.
+    #[prost(string, repeated, tag = "1")]
+    pub barred: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The names of the nodes that may join again.
+    #[prost(string, repeated, tag = "2")]
+    pub admitted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BarJoinsResponse {}
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
 pub mod monitor_client {
@@ -1089,6 +1100,31 @@ pub mod monitor_client {
                 );
             self.inner.unary(req, path, codec).await
         }
+        /// Keeps nodes from joining while this member leads, because they are about to be deleted.
+        pub async fn bar_joins(
+            &mut self,
+            request: impl tonic::IntoRequest<super::BarJoinsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BarJoinsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::ProtobufCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/balsa.monitor.v1.Monitor/BarJoins",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("balsa.monitor.v1.Monitor", "BarJoins"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -1150,6 +1186,14 @@ pub mod monitor_server {
             request: tonic::Request<super::TransferLeadershipRequest>,
         ) -> std::result::Result<
             tonic::Response<super::TransferLeadershipResponse>,
+            tonic::Status,
+        >;
+        /// Keeps nodes from joining while this member leads, because they are about to be deleted.
+        async fn bar_joins(
+            &self,
+            request: tonic::Request<super::BarJoinsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::BarJoinsResponse>,
             tonic::Status,
         >;
     }
@@ -1518,6 +1562,49 @@ pub mod monitor_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = TransferLeadershipSvc(inner);
+                        let codec = crate::ProtobufCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/balsa.monitor.v1.Monitor/BarJoins" => {
+                    #[allow(non_camel_case_types)]
+                    struct BarJoinsSvc<T: Monitor>(pub Arc<T>);
+                    impl<T: Monitor> tonic::server::UnaryService<super::BarJoinsRequest>
+                    for BarJoinsSvc<T> {
+                        type Response = super::BarJoinsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::BarJoinsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Monitor>::bar_joins(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = BarJoinsSvc(inner);
                         let codec = crate::ProtobufCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

@@ -1,16 +1,18 @@
 //! An archive in an S3-compatible bucket.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use std::{env, fs, io, iter};
+use std::{io, iter};
 
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures_util::TryStreamExt;
-use object_store::aws::{AmazonS3, AmazonS3Builder};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 use tokio::time::timeout;
+use url::Url;
 
 use super::Storage;
 use crate::error::{Error, WrongSetting};
@@ -76,17 +78,24 @@ impl Bucket {
     pub(crate) fn from_environment(path: &str) -> Result<Bucket, Error> {
         let (bucket, prefix) = path.split_once('/').unwrap_or((path, ""));
         let rejected = |why: String| Error::Rejected(format!("s3://{path}: {why}"));
-        check_profile().map_err(rejected)?;
+        if bucket.is_empty() || !is_name(bucket) {
+            return Err(rejected(
+                "a bucket's name has only letters, digits, `.`, `-` and `_`".into(),
+            ));
+        }
+        let variables = variables().map_err(rejected)?;
+        check_profile(&variables).map_err(rejected)?;
 
         let options = ClientOptions::new().with_timeout_disabled();
-        let cas = trusted_cas().map_err(rejected)?;
+        let cas = trusted_cas(&variables).map_err(rejected)?;
         let options = cas.into_iter().fold(options, ClientOptions::with_root_certificate);
 
         let build = |builder: AmazonS3Builder| {
             builder.with_bucket_name(bucket).build().map_err(|error| rejected(error.to_string()))
         };
-        let store = build(builder(options.clone().with_read_timeout(SILENCE)))?;
-        let uploader = build(builder(options).with_credentials(store.credentials().clone()))?;
+        let store = build(builder(&variables, options.clone().with_read_timeout(SILENCE)))?;
+        let uploader =
+            build(builder(&variables, options).with_credentials(store.credentials().clone()))?;
 
         let (name, prefix) = (bucket.to_owned(), prefix.to_owned());
         Ok(Bucket { store, uploader, name, prefix, is_versioned: AtomicBool::new(false) })
@@ -97,24 +106,65 @@ impl Bucket {
     }
 }
 
-/// A builder with these options, which the `AWS_*` variables override.
-fn builder(options: ClientOptions) -> AmazonS3Builder {
+/// The `AWS_*` variables that are not empty, by name.
+type Variables = BTreeMap<String, String>;
+
+/// Reads the variables. They are checked here, because the client panics if it cannot put a value
+/// into a header or a URL.
+fn variables() -> Result<Variables, String> {
+    let found = balsa_input::variables(|name| name.starts_with("AWS_"));
+    let mut variables = Variables::new();
+    for (name, value) in found.map_err(|error| error.to_string())? {
+        let value = balsa_input::clean(&value);
+        if !value.is_empty() {
+            check_variable(&name, value).map_err(|why| format!("{name} {why}"))?;
+            variables.insert(name, value.to_owned());
+        }
+    }
+    Ok(variables)
+}
+
+fn check_variable(name: &str, value: &str) -> Result<(), &'static str> {
+    use AmazonS3ConfigKey::{DefaultRegion, Region};
+
+    let Some(key) = config_key(name) else { return Ok(()) };
+    let is_url = |url: Url| url.has_host() && matches!(url.scheme(), "http" | "https");
+    let is_plain = value.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"<>`".contains(&byte));
+    if value.contains(char::is_control) && !name.ends_with("_CERTIFICATE") {
+        Err("has a line break or another control character within it")
+    } else if matches!(key, Region | DefaultRegion) && !is_name(value) {
+        Err("must be a name such as eu-west-1")
+    } else if name.contains("_ENDPOINT") && !(is_plain && Url::parse(value).is_ok_and(is_url)) {
+        Err("must be a URL such as https://s3.example.com:9000")
+    } else {
+        Ok(())
+    }
+}
+
+fn config_key(variable: &str) -> Option<AmazonS3ConfigKey> {
+    variable.to_ascii_lowercase().parse().ok()
+}
+
+/// Whether a text may be part of a host name.
+fn is_name(text: &str) -> bool {
+    text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+}
+
+/// A builder with these options, which the variables override.
+fn builder(variables: &Variables, options: ClientOptions) -> AmazonS3Builder {
     let retry = RetryConfig { max_retries: MAX_RETRIES, ..RetryConfig::default() };
     let builder = AmazonS3Builder::new().with_client_options(options).with_retry(retry);
     // Some servers lack bulk deletes.
     let builder = builder.with_disable_bulk_delete(true);
 
-    let settings = env::vars_os().filter_map(|(name, value)| {
-        let name = name.to_str().filter(|name| name.starts_with("AWS_"))?;
-        Some((name.to_ascii_lowercase().parse().ok()?, value.into_string().ok()?))
-    });
+    let settings = variables.iter().filter_map(|(name, value)| Some((config_key(name)?, value)));
     settings.fold(builder, |builder, (key, value)| builder.with_config(key, value))
 }
 
 /// Fails if `AWS_PROFILE` is the only choice of credentials. The client would ignore it, and use
 /// the machine's own.
-fn check_profile() -> Result<(), String> {
-    let is_set = |name| env::var_os(name).is_some_and(|value| !value.is_empty());
+fn check_profile(variables: &Variables) -> Result<(), String> {
+    let is_set = |name| variables.contains_key(name);
     if is_set("AWS_PROFILE") && !CREDENTIALS.into_iter().any(is_set) {
         let why = "AWS_PROFILE is not supported. Set the variables that `aws configure \
                    export-credentials --format env` prints, or unset it to use this machine's role";
@@ -124,16 +174,13 @@ fn check_profile() -> Result<(), String> {
 }
 
 /// The CAs in `AWS_CA_BUNDLE`, which are trusted in addition to the system's.
-fn trusted_cas() -> Result<Vec<Certificate>, String> {
-    let Some(path) = env::var_os("AWS_CA_BUNDLE").filter(|path| !path.is_empty()) else {
-        return Ok(Vec::new());
+fn trusted_cas(variables: &Variables) -> Result<Vec<Certificate>, String> {
+    let Some(path) = variables.get("AWS_CA_BUNDLE") else { return Ok(Vec::new()) };
+    let read = || -> io::Result<_> {
+        let pem = balsa_input::pem::certificates(&balsa_input::read_bytes(path)?)?;
+        Certificate::from_pem_bundle(pem.as_bytes()).map_err(io::Error::other)
     };
-    let invalid = |why: String| format!("AWS_CA_BUNDLE {}: {why}", path.display());
-    let pem = fs::read(&path).map_err(|error| invalid(error.to_string()))?;
-    match Certificate::from_pem_bundle(&pem) {
-        Ok(cas) if cas.is_empty() => Err(invalid("it has no PEM certificate".to_owned())),
-        cas => cas.map_err(|error| invalid(error.to_string())),
-    }
+    read().map_err(|error| format!("AWS_CA_BUNDLE {path}: {error}"))
 }
 
 /// Describes an error with all its causes, and with the remedy if there is one. The result is never

@@ -1,8 +1,6 @@
 //! The operator's key file, and the keys in it.
 
 use std::fmt;
-use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -10,9 +8,6 @@ use age::{Identity, Recipient, pq, x25519};
 use aws_lc_rs::hmac;
 
 use crate::error::Error;
-
-/// The size limit of a key file. It stops a mistaken path to a snapshot or a device early.
-const MAX_FILE_BYTES: u64 = 1 << 20;
 
 /// How many characters of a public key identify it.
 const ID_LENGTH: usize = 16;
@@ -31,7 +26,7 @@ const MISTAKES: [(&str, &str); 8] = [
     ("age-encryption.org/", "begins an encrypted file. Decrypt it with `age -d`"),
     ("-----BEGIN AGE", "begins an encrypted file. Decrypt it with `age -d`"),
     ("-----BEGIN", "begins a key for SSH or TLS. Create a key for backups with `age-keygen`"),
-    ("\"", "is in quotation marks. Remove them"),
+    ("\"", "has a quotation mark. Remove it"),
 ];
 
 /// A file with the keys of encrypted backups, as `age-keygen` writes it. Clones share the keys.
@@ -184,25 +179,18 @@ fn read_keys(path: &Path) -> Result<Vec<Arc<Key>>, Error> {
     }
 
     let unusable = |why| Error::Key(format!("the key file {}: {why}", path.display()));
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes));
-    read.map_err(|error| unusable(error.to_string()))?;
+    let bytes = balsa_input::read_bytes(path).map_err(|error| unusable(error.to_string()))?;
     parse_keys(&bytes).map_err(unusable)
 }
 
 fn parse_keys(bytes: &[u8]) -> Result<Vec<Arc<Key>>, String> {
-    if bytes.starts_with(&[0xff, 0xfe]) || bytes.starts_with(&[0xfe, 0xff]) {
-        return Err("it is in UTF-16. Save it as UTF-8".to_owned());
-    }
-    if bytes.len() as u64 == MAX_FILE_BYTES {
-        return Err("it is too large to be a key file".to_owned());
-    }
-
-    let text = String::from_utf8_lossy(bytes);
+    let text = balsa_input::decode_lossy(bytes);
     let mut keys = Vec::new();
     for (number, line) in (1..).zip(text.lines()) {
-        // Some editors put a byte order mark at the start of a file.
-        let line = line.trim_start_matches('\u{feff}').trim();
+        let line = balsa_input::clean(line);
+        if line.contains('\0') {
+            return Err(format!("line {number} is binary, or in UTF-16. Save the file as UTF-8"));
+        }
         if line.starts_with('#') && line.contains(SECRET_PREFIX) && line.contains("public key:") {
             return Err(format!(
                 "line {number} has a key within a comment. Restore its line breaks"
@@ -256,6 +244,7 @@ pub(crate) mod tests {
             original.clone(),
             original.replace('\n', "\r\n"),
             format!("\u{feff}{original}"),
+            format!("\"{secret}\"\n"),
             format!("Public key: {public}\n{original}"),
             format!("\n  {secret}\t\n\n# the end"),
             format!("{}\n{original}", generate().0),
@@ -269,7 +258,7 @@ pub(crate) mod tests {
     #[test]
     fn an_unusable_key_file_is_explained_but_not_quoted() {
         let (secret, public) = generate();
-        let utf16 = format!("\u{feff}{secret}").encode_utf16().flat_map(u16::to_le_bytes).collect();
+        let utf16 = secret.encode_utf16().flat_map(u16::to_le_bytes).collect();
         let cases: [(Vec<u8>, &str); 12] = [
             (Vec::new(), "has no key"),
             (format!("# public key: {public}\n").into(), "has no key"),
@@ -278,7 +267,7 @@ pub(crate) mod tests {
             (format!("{secret}\n{}", &secret[..60]).into(), "line 2 is a damaged key"),
             (format!("{secret}# created: today").into(), "with nothing after it"),
             (secret.to_lowercase().into(), "lower case"),
-            (format!("\"{secret}\"").into(), "quotation marks"),
+            (format!("\"{secret}").into(), "quotation mark"),
             ("-----BEGIN CERTIFICATE-----".into(), "SSH or TLS"),
             (b"age-encryption.org/v1\n\xff".into(), "`age -d`"),
             (format!("key={secret}").into(), "is not a key"),

@@ -1,15 +1,16 @@
 //! The arguments of `backup` and `standby`. etcdctl has neither.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use balsa_backup::{Archive, KeyFile, REVISION_BUMP, Timestamp};
 use balsa_go_syntax::{parse_bool as boolean, parse_duration as duration};
+use balsa_sockets::endpoint::EndpointParts;
+use balsa_sockets::socket::ListenAddress;
 use clap::{Args, Subcommand};
 
 use crate::failure::Failure;
-use crate::settings::argument_variable;
+use crate::settings::setting_variable;
 
 /// `backup …`
 #[derive(Clone, Debug, Subcommand)]
@@ -107,7 +108,7 @@ impl KeyArg {
     /// # Errors
     /// The key file cannot be used.
     pub(crate) fn keys(&self) -> Result<Option<KeyFile>, Failure> {
-        let variable = || argument_variable("BACKUP_KEY_FILE").map(PathBuf::from);
+        let variable = || setting_variable("BACKUP_KEY_FILE").map(PathBuf::from);
         Ok(self.backup_key_file.clone().or_else(variable).map(KeyFile::read).transpose()?)
     }
 
@@ -146,7 +147,7 @@ pub(crate) struct RecordArgs {
 
     /// Serve Prometheus metrics and /readyz at this address, such as 127.0.0.1:2382.
     #[arg(long, value_name = "IP:PORT", value_parser = listen_address)]
-    pub listen_metrics: Option<SocketAddr>,
+    pub listen_metrics: Option<ListenAddress>,
 }
 
 /// `backup restore ARCHIVE FILE`
@@ -269,9 +270,17 @@ pub(crate) struct CutoverArgs {
     pub dry_run: bool,
 }
 
-/// Parses `IP:PORT`, or `:PORT` for all IPv4 addresses.
-fn listen_address(text: &str) -> Result<SocketAddr, std::net::AddrParseError> {
-    if text.starts_with(':') { format!("0.0.0.0{text}").parse() } else { text.parse() }
+/// Parses an address to listen on, as the server does. The scheme is optional, and `:PORT` stands
+/// for all addresses.
+fn listen_address(text: &str) -> Result<ListenAddress, String> {
+    let mut parts = EndpointParts::split(balsa_input::clean(text))?;
+    if parts.uses_tls == Some(true) {
+        return Err("the metrics are served without TLS".to_owned());
+    }
+    if parts.host.is_empty() {
+        parts.host = "0.0.0.0";
+    }
+    ListenAddress::resolve(&parts.address(None)?)
 }
 
 /// Parses the id of a rebuild, which has 16 hexadecimal digits.

@@ -89,11 +89,11 @@ pub(crate) struct GlobalFlags {
     pub debug: Option<bool>,
 
     /// Maximum request size in bytes; 0 means 2 MiB.
-    #[arg(long, global = true, value_name = "BYTES", value_parser = number, allow_hyphen_values = true)]
+    #[arg(long, global = true, value_name = "BYTES", value_parser = crate::settings::parse_bytes, allow_hyphen_values = true)]
     pub max_request_bytes: Option<i64>,
 
     /// Maximum response size in bytes; 0 means 2 GiB.
-    #[arg(long, global = true, value_name = "BYTES", value_parser = number, allow_hyphen_values = true)]
+    #[arg(long, global = true, value_name = "BYTES", value_parser = crate::settings::parse_bytes, allow_hyphen_values = true)]
     pub max_recv_bytes: Option<i64>,
 
     /// User, or user:password, to authenticate as.

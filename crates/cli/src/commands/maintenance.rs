@@ -208,7 +208,7 @@ mod tests {
             let output = Output { format, hex: false, value_only: false };
             response.render(output).map(|text| String::from_utf8(text).expect("output is UTF-8"))
         };
-        let lines = "memberID:7a alarm:NOSPACE\nmemberID:8 alarm:CORRUPT\nmemberID:9 alarm:5\n";
+        let lines = "memberID:122 alarm:NOSPACE\nmemberID:8 alarm:CORRUPT\nmemberID:9 alarm:5\n";
         assert_eq!(render(Format::Simple).as_deref(), Ok(lines));
         let json = r#"{"alarms":[{"memberID":122,"alarm":1},{"memberID":8,"alarm":2},{"memberID":9,"alarm":5}]}"#;
         assert_eq!(render(Format::Json).as_deref(), Ok(&*format!("{json}\n")));

@@ -6,24 +6,34 @@
 //! command also checks up front that the final membership has a quorum, so that it does not get
 //! stuck halfway.
 //!
+//! A surplus pod that is still starting could join after its absence was checked. So the command
+//! first bars the surplus names from joining.
+//!
 //! The Helm chart runs this command for every upgrade, including an upgrade that is meant to repair
 //! a broken cluster. To let such an upgrade proceed, an unreachable cluster is an error only if the
 //! number of pods goes down.
 
+use std::ops::Range;
+use std::slice;
+
 use balsa_proto::balsa::monitor::v1::diagnosis::Cause;
 use balsa_proto::balsa::monitor::v1::member_status::Role;
-use balsa_proto::balsa::monitor::v1::{Member, MembersRequest};
+use balsa_proto::balsa::monitor::v1::{BarJoinsRequest, Member, MembersRequest};
 use balsa_proto::etcdserverpb::MemberRemoveRequest;
 use balsa_proto::etcdserverpb::cluster_client::ClusterClient;
+use futures_util::future::join_all;
 use tonic::Code;
 
 use super::{bad_arguments, member, monitor_failure};
 use crate::args::{GlobalFlags, ScaleDownArgs};
 use crate::connection::{Connection, RequestKind, Servers};
 use crate::failure::{ExitKind, Failure, RetryPolicy};
-use crate::settings::{Settings, argument_variable};
+use crate::settings::{Settings, setting_variable};
 use crate::terminal;
 use balsa_health::display_name;
+
+/// The most names in one request. No cluster has that many voters.
+const MAX_PODS: usize = 100;
 
 /// Removes the surplus members.
 ///
@@ -31,7 +41,8 @@ use balsa_health::display_name;
 /// The remaining members would have no quorum, a removal failed, or pods are about to be deleted and
 /// the members cannot be listed.
 pub(super) async fn run(globals: &GlobalFlags, args: &ScaleDownArgs) -> Result<(), Failure> {
-    let loses_pods = current_pods(args)? > args.to;
+    let pods = current_pods(args)?;
+    let loses_pods = pods > args.to;
     let (mut servers, mut members) = match connect(globals, loses_pods).await {
         Ok(found) => found,
         Err(failure) if loses_pods => {
@@ -46,6 +57,16 @@ pub(super) async fn run(globals: &GlobalFlags, args: &ScaleDownArgs) -> Result<(
         }
     };
 
+    // If the scale-down is refused, the surplus pods may be needed for a repair.
+    next_removal(&members, args)?;
+    let barred = bar_joins(globals, args, pods).await;
+    if loses_pods {
+        barred?;
+        members = servers.request(RequestKind::Read, list).await?;
+    } else if let Err(failure) = barred {
+        terminal::print_note(failure.message());
+    }
+
     while let Some(Member { id, name, .. }) = next_removal(&members, args)? {
         servers.request(RequestKind::Idempotent, async |server| remove(server, *id).await).await?;
         terminal::print(format!("Member {name} ({id:x}) removed\n").as_bytes())?;
@@ -55,7 +76,7 @@ pub(super) async fn run(globals: &GlobalFlags, args: &ScaleDownArgs) -> Result<(
 }
 
 fn current_pods(args: &ScaleDownArgs) -> Result<u32, Failure> {
-    match (args.from, argument_variable("SCALE_FROM")) {
+    match (args.from, setting_variable("SCALE_FROM")) {
         (None, Some(text)) => text
             .to_string_lossy()
             .parse()
@@ -81,6 +102,29 @@ async fn connect(
             members => return Ok((servers, members?)),
         }
     }
+}
+
+/// Bars the pods from `--to` up to `pods` from joining, and admits those below. Every endpoint is
+/// told, since any member may become the leader. Fails only if none could be told.
+async fn bar_joins(globals: &GlobalFlags, args: &ScaleDownArgs, pods: u32) -> Result<(), Failure> {
+    let names = |ordinals: Range<u32>| {
+        ordinals.take(MAX_PODS).map(|n| format!("{}-{n}", args.statefulset)).collect()
+    };
+    let request = BarJoinsRequest { barred: names(args.to..pods), admitted: names(0..args.to) };
+    let send = async |server: Connection| match server.monitor().bar_joins(request.clone()).await {
+        // During an upgrade from 0.1.0, the members lack the call.
+        Err(status) if status.code() == Code::Unimplemented => Ok(()),
+        response => response.map(drop).map_err(Failure::from),
+    };
+
+    let settings = Settings::resolve(globals)?;
+    let tell = async |endpoint: &String| {
+        let mut server = Servers::new(&settings, slice::from_ref(endpoint))?;
+        server.request(RequestKind::Idempotent, &send).await
+    };
+    let outcomes = join_all(settings.endpoints.iter().map(tell)).await;
+    let outcome = outcomes.into_iter().reduce(Result::or).unwrap_or(Ok(()));
+    outcome.map_err(|failure| failure.within("cannot tell the members which pods may join"))
 }
 
 async fn list(connection: Connection) -> Result<Vec<Member>, Failure> {

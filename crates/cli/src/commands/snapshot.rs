@@ -9,7 +9,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use balsa_backup::{
-    Error, KeyFile, PartialFile, ProgressBar, SnapshotFile, SnapshotHash, SnapshotWriter,
+    Error, KeyFile, PartialFile, ProgressBar, SnapshotFile, SnapshotHash, SnapshotWriter, Upload,
     is_encrypted, replace_encrypted_snapshot,
 };
 use balsa_proto::etcdserverpb::{SnapshotRequest, StatusRequest};
@@ -218,6 +218,7 @@ async fn download(
 /// Writes standard input to a file. A snapshot that is already encrypted is stored as it is, and its
 /// key is needed to verify it.
 fn receive(path: &Path, keys: Option<&KeyFile>) -> Result<(), Failure> {
+    check_upload(path)?;
     let file = PartialFile::create(path).map_err(write_failure(path))?;
     let mut buffer = Vec::new();
     read_input(&mut buffer)?;
@@ -252,8 +253,15 @@ fn receive(path: &Path, keys: Option<&KeyFile>) -> Result<(), Failure> {
     }
 
     output.finish().map_err(write_failure(path))?;
+    // The member may have started, or found its cluster, in the meantime.
+    check_upload(path)?;
     file.persist().map_err(write_failure(path))?;
     terminal::print(format!("Snapshot saved at {}\n", path.display()).as_bytes())
+}
+
+fn check_upload(path: &Path) -> Result<(), Failure> {
+    let Some(why) = Upload::to(path).refusal() else { return Ok(()) };
+    Err(Failure::new(ExitKind::Error, format!("the snapshot would not be restored: {why}")))
 }
 
 /// Replaces `buffer` with the next bytes of standard input. It is empty at the end of the input.

@@ -46,7 +46,7 @@ pub(crate) fn render(response: &Response, output: Output) -> Vec<u8> {
         Response::Changed(changed) => change(&mut text, changed),
         Response::Alarms(alarms) => {
             for AlarmMember { member_id, alarm } in &alarms.alarms {
-                let words = format!("memberID:{member_id:x} alarm:{}", alarm_name(*alarm));
+                let words = format!("memberID:{member_id} alarm:{}", alarm_name(*alarm));
                 line(&mut text, words.as_bytes());
             }
         }

@@ -17,6 +17,7 @@ use std::thread;
 
 use balsa_testkit::etcd::SHARED_SCRIPT;
 use balsa_testkit::etcd::script::{self, Invocation};
+use balsa_testkit::etcd::spellings::Speller;
 use balsa_testkit::ports;
 use balsa_testkit::wait::STEP_TIMEOUT;
 
@@ -37,6 +38,49 @@ async fn kvctl_matches_etcdctl_on_the_shared_commands() {
 #[tokio::test]
 async fn kvctl_matches_etcdctl_on_the_client_only_commands() {
     compare("crates/cli/tests/etcdctl/table.txt", CLIENT_ONLY).await;
+}
+
+#[tokio::test]
+async fn kvctl_matches_etcdctl_on_generated_spellings() {
+    let mut spell = Speller::seeded();
+    let lines: Vec<String> = (0..120).map(|_| generated_invocation(&mut spell)).collect();
+    compare("generated", &lines.join("\n")).await;
+}
+
+fn generated_invocation(spell: &mut Speller) -> String {
+    let key = spell.pick(&["a", "a/1", "a/2", "b"]);
+    let mut switch = |name: &str| {
+        let is_on = spell.random.one_in(2);
+        vec![format!("--{name}={}", spell.boolean(is_on))]
+    };
+    let (hex, previous, prefix) = (switch("hex"), switch("prev-kv"), switch("prefix"));
+    let (limit, revision) = (spell.integer(2), spell.integer(0));
+    let order = spell.pick(&["ASCEND", "descend", "Descend"]);
+    let target = spell.pick(&["KEY", "modify", "Create"]);
+
+    let (words, mut options) = match spell.random.below(6) {
+        0 | 1 => (vec!["put", &key, "value"], vec![previous]),
+        2 => (vec!["del", &key], vec![previous, prefix]),
+        3 => (vec!["lease", "timetolive", "0aB"], vec![vec!["--keys".to_owned()]]),
+        _ => {
+            let values =
+                [("limit", limit), ("rev", revision), ("order", order), ("sort-by", target)];
+            let options = values.map(|(name, value)| spell.option(name, None, &value));
+            (vec!["get", &key], [options.to_vec(), vec![hex, prefix]].concat())
+        }
+    };
+    let (format, time) = (spell.pick(&["simple", "json", "fields"]), spell.minutes(1));
+    options.push(spell.option("keepalive-time", None, &time));
+    let mut line = Vec::new();
+    if spell.random.one_in(3) {
+        line.push(format!("ETCDCTL_WRITE_OUT={format}"));
+    } else {
+        options.push(spell.option("write-out", Some('w'), &format));
+    }
+
+    let first = if words[0] == "lease" { 2 } else { 1 };
+    line.extend(spell.line(&words, first, options));
+    Vec::from_iter(line.iter().map(|word| format!("'{word}'"))).join(" ")
 }
 
 async fn compare(name: &str, list: &str) {

@@ -1,8 +1,8 @@
 //! The settings of connections.
 
+use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
-use std::{fmt, fs};
 
 use balsa_sockets::tls::Tls;
 
@@ -70,7 +70,7 @@ pub enum Password {
 }
 
 impl Password {
-    /// The current password. Line breaks at the end of a file are not part of it.
+    /// The current password. A file's byte order mark and its final line breaks are not part of it.
     ///
     /// # Errors
     ///
@@ -78,11 +78,8 @@ impl Password {
     pub fn read(&self) -> Result<String, CallError> {
         match self {
             Password::Text(text) => Ok(text.clone()),
-            Password::File(path) => {
-                let text = fs::read_to_string(path)
-                    .map_err(|error| CallError::PasswordFile { path: path.clone(), error })?;
-                Ok(text.trim_end_matches(['\r', '\n']).to_owned())
-            }
+            Password::File(path) => balsa_input::read_password(path)
+                .map_err(|error| CallError::PasswordFile { path: path.clone(), error }),
         }
     }
 }

@@ -69,8 +69,7 @@ impl Client {
     /// responds, and after a failure the next one.
     pub fn builder(endpoints: impl IntoIterator<Item = impl ToString>) -> ClientBuilder {
         let lists: Vec<String> = endpoints.into_iter().map(|list| list.to_string()).collect();
-        let endpoints = lists.iter().flat_map(|list| list.split(',')).map(str::trim);
-        let endpoints = endpoints.filter(|endpoint| !endpoint.is_empty()).map(str::to_owned);
+        let endpoints = lists.iter().flat_map(|list| balsa_input::list(list)).map(str::to_owned);
         let config = Config { endpoints: endpoints.collect(), ..Config::default() };
         ClientBuilder { config, tls: None }
     }

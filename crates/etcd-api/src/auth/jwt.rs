@@ -23,6 +23,11 @@ use serde_json::{Value, json};
 const MAX_VERIFIED: usize = 10_000;
 /// How far the clock of a token's issuer may be ahead of this node's clock.
 const CLOCK_SKEW_SECONDS: u64 = 60;
+/// The size of a public key of 2048 bits in DER, with the smallest exponent. No signature of a
+/// shorter key would be accepted.
+const MIN_RSA_KEY_BYTES: usize = 268;
+const RSA_KEYS: &str =
+    "it must be an unencrypted RSA key of 2048 to 8192 bits in PEM, as from `openssl genrsa 2048`";
 
 /// Signs and verifies tokens. All members need the same key.
 #[derive(Clone)]
@@ -94,7 +99,17 @@ impl Jwt {
         public: Option<&[u8]>,
         ttl: Duration,
     ) -> Result<Jwt, JwtError> {
-        let private = private.filter(|key| !key.is_empty());
+        // A shared secret is used as it is, so that etcd and other issuers have the same one.
+        let read = |key: &[u8]| {
+            if method.starts_with("HS") {
+                return Ok(key.to_vec());
+            }
+            balsa_input::pem::normalize(key).map(String::into_bytes).map_err(key_error)
+        };
+        let private = private.filter(|key| !key.is_empty()).map(read).transpose()?;
+        let public = public.map(read).transpose()?;
+
+        let (private, public) = (private.as_deref(), public.as_deref());
         let keys = if method == "ES512" {
             SigningKeys::es512(private, public)?
         } else {
@@ -202,6 +217,11 @@ impl SigningKeys {
             (_, _, None) => return Err(JwtError::NoKey),
         };
         let public = public.map_err(key_error)?;
+        if algorithm.family() == AlgorithmFamily::Rsa
+            && public.try_get_as_bytes().is_ok_and(|der| der.len() < MIN_RSA_KEY_BYTES)
+        {
+            return Err(key_error(RSA_KEYS));
+        }
         Ok(SigningKeys::Common { algorithm, private, public })
     }
 
@@ -259,7 +279,11 @@ impl SigningKeys {
 fn private_key(algorithm: Algorithm, key: &[u8]) -> Result<EncodingKey, JwtError> {
     let curve = match algorithm.family() {
         AlgorithmFamily::Hmac => return EncodingKey::from_secret(key).map_err(key_error),
-        AlgorithmFamily::Rsa => return EncodingKey::from_rsa_pem(key).map_err(key_error),
+        AlgorithmFamily::Rsa => {
+            let usable = |key: &EncodingKey| Jwk::from_encoding_key(key, algorithm).is_ok();
+            let key = EncodingKey::from_rsa_pem(key).ok().filter(usable);
+            return key.ok_or_else(|| key_error(RSA_KEYS));
+        }
         AlgorithmFamily::Ed => return EncodingKey::from_ed_pem(key).map_err(key_error),
         _ if algorithm == Algorithm::ES256 => &ECDSA_P256_SHA256_FIXED_SIGNING,
         _ if algorithm == Algorithm::ES384 => &ECDSA_P384_SHA384_FIXED_SIGNING,

@@ -94,7 +94,7 @@ const RULES: &[(&str, &[&str], Rule)] = &[
     ("etcdserverpb.Auth", &["RoleGrantPermission", "RoleRevokePermission"], Root),
     ("balsa.monitor.v1.Monitor", &["Members"], User),
     ("balsa.monitor.v1.Monitor", &["Timeline"], UserWith("a user; the role `root` to see the slow requests")),
-    ("balsa.monitor.v1.Monitor", &["Prefixes", "TransferLeadership"], Root),
+    ("balsa.monitor.v1.Monitor", &["Prefixes", "TransferLeadership", "BarJoins"], Root),
     ("balsa.monitor.v1.Monitor", &["List", "Search"], UserWith("read on a part of the prefix; the response omits the other keys")),
     ("balsa.monitor.v1.Monitor", &["History"], UserWith("read on the key")),
     ("balsa.standby.v1.Standby", &["Inspect", "Execute"], Root),

@@ -1,22 +1,20 @@
 //! Protobuf messages as JSON, in etcd's form: fields are named as in the `.proto` files, 64-bit
 //! integers are strings, `bytes` are base64, and fields with default values are omitted.
 
-use std::fmt::{self, Write as _};
+use std::fmt::Write as _;
 
-use balsa_http_server::{BLOCKING_BYTES, BodyReader, convert, offload, quote::excerpt};
+use balsa_http_server::{BLOCKING_BYTES, BodyReader, convert, offload};
 use balsa_kv_service::server::SMALL_BYTES;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::{Buf as _, Bytes, BytesMut};
 use memchr::memchr2;
+use prost::DecodeError;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use prost::{DecodeError, Message as _};
-use prost_reflect::{DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
-use serde::de::{
-    DeserializeSeed, Deserializer, Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor,
-};
+use prost_reflect::{Kind, MessageDescriptor};
 use tonic::Status;
 
+use super::request::to_message;
 use crate::messages::STEP_BYTES;
 use crate::status;
 
@@ -205,86 +203,9 @@ impl ObjectScanner {
     }
 }
 
-/// Converts a JSON object to an encoded protobuf message. Unknown fields are ignored.
-fn to_message(kind: &MessageDescriptor, json: &[u8]) -> Result<Bytes, Status> {
-    let options = DeserializeOptions::new().deny_unknown_fields(false);
-    let read = || serde_json::Deserializer::from_slice(json);
-    let message = DuplicateFieldCheck(kind.clone()).deserialize(&mut read()).and_then(|()| {
-        DynamicMessage::deserialize_with_options(kind.clone(), &mut read(), &options)
-    });
-    Ok(message.map_err(invalid_json)?.encode_to_vec().into())
-}
-
-/// Converts a JSON parser error to a status. The message is truncated, because it may quote a whole
-/// string from the input.
-fn invalid_json(error: serde_json::Error) -> Status {
-    let position = format!(" at line {} column {}", error.line(), error.column());
-    let text = error.to_string();
-    Status::invalid_argument(match text.strip_suffix(&position) {
-        Some(problem) => excerpt(problem) + &position,
-        None => excerpt(text),
-    })
-}
-
-/// Rejects JSON in which a message has the same field twice, as etcd does.
-///
-/// Without this check, [`DynamicMessage`] would use the field's last value. For example,
-/// `{"compare":[…],"compare":[]}` would become an unconditional transaction.
-struct DuplicateFieldCheck(MessageDescriptor);
-
-impl<'de> DeserializeSeed<'de> for DuplicateFieldCheck {
-    type Value = ();
-
-    fn deserialize<D: Deserializer<'de>>(self, json: D) -> Result<(), D::Error> {
-        json.deserialize_any(self)
-    }
-}
-
-impl<'de> Visitor<'de> for DuplicateFieldCheck {
-    type Value = ();
-
-    fn expecting(&self, text: &mut fmt::Formatter<'_>) -> fmt::Result {
-        text.write_str("a map")
-    }
-
-    /// The value `null` means that the field is not set.
-    fn visit_unit<E>(self) -> Result<(), E> {
-        Ok(())
-    }
-
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<(), A::Error> {
-        while list.next_element_seed(DuplicateFieldCheck(self.0.clone()))?.is_some() {}
-        Ok(())
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut fields: A) -> Result<(), A::Error> {
-        let mut found = Vec::new();
-        while let Some(name) = fields.next_key::<String>()? {
-            // A field has two names, such as `range_end` and `rangeEnd`.
-            let field = self.0.get_field_by_json_name(&name);
-            let field = field.or_else(|| self.0.get_field_by_name(&name));
-
-            if let Some(field) = &field {
-                if found.contains(&field.number()) {
-                    return Err(A::Error::custom(format_args!("duplicate field {name:?}")));
-                }
-                found.push(field.number());
-            }
-
-            match field.map(|field| field.kind()) {
-                Some(Kind::Message(kind)) => fields.next_value_seed(DuplicateFieldCheck(kind))?,
-                _ => {
-                    fields.next_value::<IgnoredAny>()?;
-                }
-            }
-        }
-        Ok(())
-    }
-}
-
 /// Converts an encoded message to JSON.
 ///
-/// The conversion avoids [`DynamicMessage`], which needs about 600 bytes of memory for each key in
+/// The conversion avoids [`prost_reflect::DynamicMessage`], which needs about 600 bytes of memory for each key in
 /// a response. At that cost, a single range request over the whole store could exhaust memory.
 ///
 /// # Errors
@@ -391,7 +312,7 @@ fn push(json: &mut String, text: std::fmt::Arguments<'_>) {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use std::convert::Infallible;
     use std::time::Duration;
 
@@ -403,7 +324,7 @@ mod tests {
     use futures_util::stream;
     use http::HeaderMap;
     use prost::Message;
-    use prost_reflect::{DescriptorPool, SerializeOptions};
+    use prost_reflect::{DescriptorPool, DynamicMessage, SerializeOptions};
 
     use super::*;
     use crate::metrics::Metrics;
@@ -412,7 +333,7 @@ mod tests {
         DescriptorPool::decode(balsa_proto::FILE_DESCRIPTOR_SET).expect("the descriptors are valid")
     }
 
-    fn kind(name: &str) -> MessageDescriptor {
+    pub(crate) fn kind(name: &str) -> MessageDescriptor {
         let name = format!("etcdserverpb.{name}");
         pool().get_message_by_name(&name).expect("etcd has the message")
     }
@@ -486,78 +407,6 @@ mod tests {
                 assert!(is_known && !field.is_map(), "{}", field.full_name());
             }
         }
-    }
-
-    #[track_caller]
-    fn read(json: &str) -> wire::RangeRequest {
-        let message =
-            to_message(&kind("RangeRequest"), json.as_bytes()).expect("parse valid input");
-        wire::RangeRequest::decode(message).expect("decode the request")
-    }
-
-    #[test]
-    fn requests_may_have_all_forms_of_protobuf() {
-        let expected = wire::RangeRequest {
-            key: "\u{ff}?".into(),
-            range_end: "b".into(),
-            limit: 5,
-            sort_order: 2,
-            keys_only: true,
-            ..Default::default()
-        };
-        for json in [
-            r#"{"key":"w78/","range_end":"Yg==","limit":"5","sort_order":"DESCEND","keys_only":true}"#,
-            r#"{"key":"w78_","rangeEnd":"Yg","limit":5,"sortOrder":2,"keysOnly":true}"#,
-            r#"{"key":"w78/","range_end":"Yg==","limit":5e0,"sort_order":2,"keys_only":true,
-                "revision":null,"unknown":{"a":[1,{}]}}"#,
-        ] {
-            assert_eq!(read(json), expected, "{json}");
-        }
-        assert_eq!(read("{}"), wire::RangeRequest::default());
-    }
-
-    #[test]
-    fn invalid_requests_are_rejected() {
-        for json in [
-            "{",
-            r#"{"key":"!"}"#,
-            r#"{"key":1}"#,
-            r#"{"limit":"x"}"#,
-            r#"{"limit":1.5}"#,
-            r#"{"limit":9223372036854775808}"#,
-            r#"{"serializable":"true"}"#,
-            r#"{"key":"YQ==",}"#,
-        ] {
-            let rejected = to_message(&kind("RangeRequest"), json.as_bytes()).expect_err(json);
-            assert_eq!(rejected.code(), tonic::Code::InvalidArgument, "{json}");
-        }
-        let deep = "{\"success\":[{\"request_txn\":".repeat(1000);
-        to_message(&kind("TxnRequest"), deep.as_bytes()).expect_err("it is too deep");
-    }
-
-    #[test]
-    fn an_error_quotes_only_the_beginning_of_a_long_string() {
-        let json = format!(r#"{{"serializable":"{}"}}"#, "!".repeat(4000));
-        let rejected = to_message(&kind("RangeRequest"), json.as_bytes()).expect_err("no boolean");
-        assert!(rejected.message().matches('!').count() <= 100, "{rejected}");
-        assert!(rejected.message().ends_with("!… at line 1 column 4018"), "{rejected}");
-    }
-
-    #[test]
-    fn fields_that_occur_twice_are_rejected() {
-        for (json, name) in [
-            (r#"{"compare":[{"key":"YQ=="}],"compare":[]}"#, "compare"),
-            (r#"{"compare":null,"compare":[]}"#, "compare"),
-            (r#"{"compare":[{},{"mod_revision":"5","modRevision":"5"}]}"#, "modRevision"),
-            (r#"{"success":[{"request_put":{"key":"YQ==","key":"Yg=="}}]}"#, "key"),
-        ] {
-            let rejected = to_message(&kind("TxnRequest"), json.as_bytes()).expect_err(json);
-            assert_eq!(rejected.code(), tonic::Code::InvalidArgument, "{json}");
-            let expected = format!("duplicate field \"{name}\" at line 1 column ");
-            assert!(rejected.message().starts_with(&expected), "{rejected}");
-        }
-        let unknown = r#"{"unknown":1,"unknown":2,"success":[{},{}]}"#;
-        to_message(&kind("TxnRequest"), unknown.as_bytes()).expect("unknown fields are ignored");
     }
 
     #[tokio::test]

@@ -18,6 +18,7 @@
 //! Status codes and bodies match the Go library `grpc-gateway`, which etcd uses.
 
 mod json;
+mod request;
 mod websocket;
 
 use std::collections::HashMap;

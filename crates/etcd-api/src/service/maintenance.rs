@@ -215,7 +215,7 @@ fn status_response(status: &NodeStatus, header: wire::ResponseHeader) -> wire::S
     let no_leader = status.leader.is_none().then(|| Error::NoLeader.message());
 
     let alarms = status.alarms.iter();
-    let alarms = alarms.map(|alarm| format!("memberID:{:x} alarm:{} ", alarm.member, alarm.kind));
+    let alarms = alarms.map(|alarm| format!("memberID:{} alarm:{}", alarm.member.0, alarm.kind));
     let no_space = status.lacks_space_for_snapshot.then(|| NO_SPACE_FOR_SNAPSHOT.to_owned());
     let causes = status.diagnosis.causes.iter().filter_map(|cause| match cause {
         Cause::Damage => Some(condition::DAMAGE.to_owned()),
@@ -277,7 +277,7 @@ mod tests {
             watches: balsa_kv_statemachine::watch::WatchCounts::default(),
         };
         let response = status_response(&status, Default::default());
-        assert_eq!(response.errors, ["etcdserver: no leader", "memberID:2 alarm:NOSPACE "]);
+        assert_eq!(response.errors, ["etcdserver: no leader", "memberID:2 alarm:NOSPACE"]);
         assert_eq!(response.db_size_quota, -1);
         assert_eq!((response.leader, response.is_learner), (0, false));
         status.leader = Some(NodeId(9));

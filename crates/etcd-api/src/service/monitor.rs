@@ -62,6 +62,10 @@ const SPACE_WAIT: Duration = Duration::from_millis(500);
 /// The maximum number of prefixes in a list.
 const MAX_PREFIXES: usize = 100;
 
+/// The limits of a request to bar joins. The second is the limit of a pod's name.
+const MAX_BARRED: usize = 100;
+const MAX_NAME_BYTES: usize = 253;
+
 /// Reports what a cluster is doing.
 pub(crate) struct MonitorHandler {
     context: Arc<Context>,
@@ -364,6 +368,24 @@ impl Monitor for MonitorHandler {
             context.backend.cluster().transfer_leadership(NodeId(request.get_ref().to)).await;
         transferred.map_err(status::from_error)?;
         Ok(Response::new(wire::TransferLeadershipResponse {}))
+    }
+
+    async fn bar_joins(
+        &self,
+        request: Request<wire::BarJoinsRequest>,
+    ) -> Result<Response<wire::BarJoinsResponse>, Status> {
+        let context = self.context.admit(&request, LearnerPolicy::Serve)?;
+        let authorized = context.backend.authorize(&[RequiredPermission::Root], "bar joins").await;
+        authorized.map_err(status::from_error)?;
+
+        let wire::BarJoinsRequest { barred, admitted } = request.into_inner();
+        if barred.len() > MAX_BARRED || barred.iter().any(|name| name.len() > MAX_NAME_BYTES) {
+            let limits =
+                format!("at most {MAX_BARRED} names of {MAX_NAME_BYTES} bytes can be barred");
+            return Err(Status::invalid_argument(limits));
+        }
+        context.backend.cluster().replica().bar_joins(barred, &admitted.into_iter().collect());
+        Ok(Response::new(wire::BarJoinsResponse {}))
     }
 }
 

@@ -330,14 +330,14 @@ impl Importer<'_> {
 
         file.for_each(ROLES, &mut |name, row| {
             let (name, permissions) =
-                codec::read_role(&row).ok_or_else(|| bad_row(ROLES, &name))?;
+                codec::read_role(&row).ok_or_else(|| bad_account(ROLES, &name))?;
             auth.set_role(overlay, name, permissions);
             Ok(())
         })?;
 
         file.for_each(USERS, &mut |name, row| {
             let user = codec::read_user(&row, status.revision);
-            let (name, user) = user.ok_or_else(|| bad_row(USERS, &name))?;
+            let (name, user) = user.ok_or_else(|| bad_account(USERS, &name))?;
             auth.set_user(overlay, name, user);
             Ok(())
         })?;
@@ -382,6 +382,18 @@ fn detach(overlay: &mut Overlay, key: Bytes, version: Version) -> Result<(), Sto
     let change = ChangeRow { written: Some(detached), ..change_at(overlay, version.written)? };
     overlay.put(CHANGES, Bytes::copy_from_slice(&change.at.encode()), change.encode());
     Ok(())
+}
+
+/// The error for a user or a role that cannot be decoded.
+fn bad_account(bucket: &str, name: &[u8]) -> BackupError {
+    if str::from_utf8(name).is_ok() {
+        return bad_row(bucket, name);
+    }
+    invalid(format!(
+        "the name {} in bucket {bucket} is not UTF-8. Replace that user or role in etcd, and save \
+         another snapshot",
+        name[..name.len().min(64)].escape_ascii()
+    ))
 }
 
 pub(super) fn bad_row(bucket: &str, key: &[u8]) -> BackupError {

@@ -31,7 +31,7 @@ pub struct EtcdMember {
     pub members: Vec<Bytes>,
     /// The index of the last entry that the database includes.
     pub applied: u64,
-    /// The index of the last non-empty entry in the WAL.
+    /// The index of the last entry in the WAL that may be a write.
     pub last: u64,
     /// The highest term of any entry or snapshot in the WAL. The entries that create the initial
     /// members have term 1, and every leader has a higher one.
@@ -66,11 +66,10 @@ impl EtcdMember {
                         found.id = member;
                         found.cluster = cluster;
                     }
-                    // An entry replaces all earlier entries with the same or a higher index. Empty
-                    // entries, which new leaders append, contain no write and do not count.
-                    Some(WalRecord::Entry { term, index, is_empty }) => {
+                    // An entry replaces all earlier entries with the same or a higher index.
+                    Some(WalRecord::Entry { term, index, is_write }) => {
                         let before = found.last.min(index.saturating_sub(1));
-                        found.last = if is_empty { before } else { index };
+                        found.last = if is_write { index } else { before };
                         found.term = found.term.max(term);
                     }
                     Some(WalRecord::Snapshot { term }) => found.term = found.term.max(term),

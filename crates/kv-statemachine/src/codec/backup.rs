@@ -12,6 +12,7 @@ use crate::mvcc::rows::{Change, ChangeRow, Value, Version};
 use crate::types::alarm::{Alarm, AlarmKind};
 use crate::types::auth::{AuthStatus, User};
 use crate::types::ids::LeaseId;
+use crate::types::limits::MAX_LEASE_TTL_SECONDS;
 use crate::types::limits::MAX_REVISION;
 use crate::types::permissions::{Access, Permission, Role};
 use crate::types::request::GrantLeaseRequest;
@@ -146,9 +147,10 @@ pub(crate) fn lease(id: LeaseId, ttl_seconds: i64) -> (Bytes, Bytes) {
     (id.0.to_be_bytes().to_vec().into(), row.encode_to_vec().into())
 }
 
+/// Decodes a lease. etcd 3.1 and earlier had no maximum TTL, so a longer one is reduced to that.
 pub(crate) fn read_lease(row: &[u8]) -> Option<GrantLeaseRequest> {
     let LeaseRow { id, ttl } = Message::decode(row).ok()?;
-    Some(GrantLeaseRequest { lease: LeaseId(id), ttl_seconds: ttl })
+    Some(GrantLeaseRequest { lease: LeaseId(id), ttl_seconds: ttl.min(MAX_LEASE_TTL_SECONDS) })
 }
 
 /// Decodes the authentication status from the `authEnabled` and `authRevision` rows.
@@ -217,19 +219,15 @@ pub(crate) fn read_role(row: &[u8]) -> Option<(String, Vec<Permission>)> {
 /// A decoded record of etcd's write-ahead log (WAL).
 pub(crate) enum WalRecord {
     /// Identifies the member that owns the WAL, and that member's cluster.
-    Owner {
-        member: u64,
-        cluster: u64,
-    },
+    Owner { member: u64, cluster: u64 },
     Entry {
         term: u64,
         index: u64,
-        is_empty: bool,
+        /// Whether the entry may change keys, leases, users or members.
+        is_write: bool,
     },
     /// A record of a snapshot. `term` is the term of the last entry that the snapshot covers.
-    Snapshot {
-        term: u64,
-    },
+    Snapshot { term: u64 },
 }
 
 /// etcd's `walpb.Record`, without the checksum.
@@ -268,6 +266,27 @@ struct EntryMessage {
     data: Vec<u8>,
 }
 
+/// A request of etcd's API v2, `etcdserverpb.Request`.
+#[derive(Message)]
+struct V2Request {
+    #[prost(string, tag = "2")]
+    method: String,
+    #[prost(string, tag = "3")]
+    path: String,
+}
+
+/// Whether an entry may be a write. A new leader appends an empty entry. etcd 3.4 also logs its
+/// health checks, and each member's URLs and version below `/0/`, without recording in its database
+/// that it has applied them.
+fn is_write(data: &[u8]) -> bool {
+    let Ok(V2Request { method, path }) = Message::decode(data) else { return true };
+    match method.as_str() {
+        "QGET" | "SYNC" => false,
+        "PUT" => !path.starts_with("/0/"),
+        _ => !data.is_empty(),
+    }
+}
+
 /// Decodes a record of etcd's WAL. Returns `None` if it is invalid, and `Some(None)` if it has a
 /// type that [`WalRecord`] does not cover.
 pub(crate) fn read_wal_record(record: &[u8]) -> Option<Option<WalRecord>> {
@@ -280,7 +299,7 @@ pub(crate) fn read_wal_record(record: &[u8]) -> Option<Option<WalRecord>> {
         }
         2 => {
             let EntryMessage { term, index, data } = Message::decode(&data[..]).ok()?;
-            Some(WalRecord::Entry { term, index, is_empty: data.is_empty() })
+            Some(WalRecord::Entry { term, index, is_write: is_write(&data) })
         }
         5 => {
             let SnapshotMessage { term } = Message::decode(&data[..]).ok()?;
@@ -294,6 +313,28 @@ pub(crate) fn read_wal_record(record: &[u8]) -> Option<Option<WalRecord>> {
 mod tests {
     use super::*;
     use crate::types::request::KeyRange;
+
+    #[test]
+    fn a_lease_from_before_the_maximum_ttl_is_restored() {
+        let (_, row) = lease(LeaseId(1), 20_000_000_000);
+        assert_eq!(read_lease(&row).map(|lease| lease.ttl_seconds), Some(MAX_LEASE_TTL_SECONDS));
+    }
+
+    #[test]
+    fn the_housekeeping_of_etcd_3_4_is_not_a_write() {
+        for (method, path, writes) in [
+            ("", "", false),
+            ("QGET", "", false),
+            ("PUT", "/0/members/8e9e05c52164694d/attributes", false),
+            ("PUT", "/1/key", true),
+            ("DELETE", "/1/key", true),
+        ] {
+            let request = V2Request { method: method.into(), path: path.into() };
+            assert_eq!(is_write(&request.encode_to_vec()), writes, "{method} {path}");
+        }
+        // A put of API v3, and a change of the members.
+        assert!(is_write(b"\x22\x03\x0a\x01a") && is_write(b"\x08\x01\x10\x00"));
+    }
 
     #[test]
     fn etcd_permissions_are_merged_by_range_without_granting_more() {

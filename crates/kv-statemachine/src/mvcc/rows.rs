@@ -476,9 +476,16 @@ pub(crate) fn last_mark(
 
 /// Reads a change that must exist.
 pub(crate) fn change_at(view: &dyn StateView, at: Change) -> Result<ChangeRow, StorageError> {
+    find_change(view, at)?.ok_or_else(|| corrupt("changes", &at.encode()))
+}
+
+/// Reads a change, unless a compaction has removed it.
+pub(crate) fn find_change(
+    view: &dyn StateView,
+    at: Change,
+) -> Result<Option<ChangeRow>, StorageError> {
     let id = at.encode();
-    let row = view.get(CHANGES, &id)?.ok_or_else(|| corrupt("changes", &id))?;
-    ChangeRow::decode(&id, &row)
+    view.get(CHANGES, &id)?.map(|row| ChangeRow::decode(&id, &row)).transpose()
 }
 
 /// Reads the version that a put wrote, which must not be compacted.

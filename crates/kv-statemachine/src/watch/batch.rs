@@ -13,7 +13,7 @@ use super::queue::{UpdateQueue, Watcher, wake};
 use super::recent::KnownChange;
 use super::{Event, EventKind};
 use crate::mvcc::bulk::{VALUE_BATCH_BYTES, find_versions, load_values};
-use crate::mvcc::rows::{ChangeRow, Version, VersionLink};
+use crate::mvcc::rows::{ChangeRow, Version, VersionLink, find_change};
 use crate::types::ids::Revision;
 use crate::types::response::KeyValue;
 
@@ -240,6 +240,14 @@ impl EventBatch {
 
             let mut event = PendingEvent { change, previous: None, watchers: concerned };
             event.previous = event.wanted_link().and(ended);
+            // A transaction may put a key and then delete it. As in etcd, `prev_kv` is the version
+            // from before the transaction.
+            while let Some(link) = event.wanted_link().filter(|link| link.written.main == revision)
+            {
+                let earlier = find_change(plan.view, link.written)?;
+                event.change.previous = earlier.and_then(|change| change.previous);
+                event.previous = None;
+            }
             self.bytes += event.bytes();
             pending_bytes += event.bytes();
             pending.push(event);
@@ -266,9 +274,9 @@ impl EventBatch {
         let unknown = events.iter_mut().filter(|event| event.previous.is_none());
         let unknown: Vec<_> =
             unknown.filter_map(|event| Some((event.wanted_link()?.written, event))).collect();
-        let mut found = find_versions(plan.view, unknown.iter().map(|(written, _)| *written))?;
+        let found = find_versions(plan.view, unknown.iter().map(|(written, _)| *written))?;
         for (written, event) in unknown {
-            event.previous = found.remove(&written);
+            event.previous = found.get(&written).cloned();
         }
 
         let versions =

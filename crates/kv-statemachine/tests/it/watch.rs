@@ -10,7 +10,7 @@ use balsa_kv_statemachine::watch::{
 };
 use balsa_kv_statemachine::{
     CompactRequest, DeleteRangeRequest, KeyRange, KeyValue, KvError, Operation, PutRequest,
-    RangeRequest, Revision,
+    RangeRequest, RequestOp, Revision, TxnRequest,
 };
 use balsa_memory_budget::{Limits, Permit, Pool};
 use balsa_raft_core::{Entry, Index, Random};
@@ -120,6 +120,35 @@ fn a_watch_returns_the_changes_of_its_keys() {
         ]
     );
     assert_eq!(events(&node, &mut filtered), ["Delete a= create=0 mod=6 version=0"]);
+}
+
+#[test]
+fn the_previous_version_is_the_one_from_before_the_transaction() {
+    let mut node = Node::new();
+    let (mut live, mut late) = (stream(&node), stream(&node));
+    node.run(put("old", "1"));
+    let all = WatchRequest::new(KeyRange::prefix(""));
+    let request = WatchRequest { start_revision: Revision(3), prev_kv: true, ..all };
+    live.add(0, request.clone()).unwrap();
+    run_hub(&node);
+
+    // As in etcd, the check for overlapping operations misses a range without an end.
+    let range = KeyRange::from_key("a");
+    let success = vec![
+        RequestOp::Put(PutRequest::new("new", "2")),
+        RequestOp::Put(PutRequest::new("old", "2")),
+        RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv: false }),
+    ];
+    node.run(Operation::Txn(TxnRequest { success, ..TxnRequest::default() }));
+    let expected = [
+        "Put new=2 create=3 mod=3 version=1",
+        "Put old=2 create=2 mod=3 version=2 after old=1 create=2 mod=2 version=1",
+        "Delete new= create=0 mod=3 version=0",
+        "Delete old= create=0 mod=3 version=0 after old=1 create=2 mod=2 version=1",
+    ];
+    assert_eq!(events(&node, &mut live), expected);
+    late.add(0, request).unwrap();
+    assert_eq!(events(&node, &mut late), expected);
 }
 
 #[test]

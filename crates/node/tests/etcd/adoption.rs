@@ -162,6 +162,26 @@ async fn a_restore_with_default_settings_is_adopted() {
     assert_eq!(get(&cluster, 0, "a"), "saved");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn the_log_stays_on_the_disk_that_etcds_log_is_linked_to() {
+    let mut cluster = Cluster::start_on(&etcd(), 1, &QUICK).await;
+    let directory = cluster.directory().to_owned();
+    client(&cluster, 0, "put a etcd");
+    stop(&mut cluster);
+    succeed(&directory, "mv n1/member/wal fast; ln -s $PWD/fast n1/member/wal");
+
+    start(&mut cluster, &balsa()).await;
+    client(&cluster, 0, "put b balsa");
+    cluster.kill_node(0);
+    succeed(&directory, "rm fast/*.wal; readlink n1/member/log | grep /fast/");
+    cluster.start_all().await;
+    assert_eq!([get(&cluster, 0, "a"), get(&cluster, 0, "b")], ["etcd", "balsa"]);
+
+    stop(&mut cluster);
+    succeed(&directory, "rm n1/member/wal");
+    assert_rejected(&mut cluster, 0, "name its directory with --wal-dir");
+}
+
 /// The image and the package have Balsa's programs under etcd's names.
 #[tokio::test(flavor = "multi_thread")]
 async fn under_the_name_etcdutl_balsa_describes_and_restores_a_snapshot() {

@@ -76,6 +76,39 @@ peer-transport-security:
     }
 }
 
+#[test]
+fn a_short_key_for_tokens_is_refused_with_the_size_that_is_needed() {
+    let directory = tempfile::tempdir().expect("create temp dir");
+    succeed(
+        directory.path(),
+        "openssl genrsa -out key 1024; openssl pkey -in key -pubout -out pub",
+    );
+    for key in ["priv-key=key", "pub-key=pub"] {
+        let script =
+            format!("timeout 60 balsa --auth-token jwt,sign-method=RS256,{key} 2>&1 || true");
+        assert!(succeed(directory.path(), &script).contains("2048 to 8192 bits"), "{key}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn alarms_name_their_member_in_decimal() {
+    for (program, client) in servers().into_iter().zip(["kvctl", "etcdctl"]) {
+        let cluster = Cluster::start_on(&program, 1, &QUICK).await;
+        let endpoint = &cluster.endpoints()[0];
+        let alarm = r#"{"action":"ACTIVATE","memberID":255,"alarm":"CORRUPT"}"#;
+        let script = format!(
+            "curl -sS --noproxy '*' -d '{alarm}' {endpoint}/v3/maintenance/alarm >/dev/null
+            {client} --endpoints {endpoint} alarm list"
+        );
+        let listed = succeed(cluster.directory(), &script);
+        let errors = cluster.status(0).await.expect("get the status").errors;
+        // Go's protobuf library varies the spaces from build to build.
+        for text in [&listed, &errors[0]] {
+            assert_eq!(Vec::from_iter(text.split_whitespace()), ["memberID:255", "alarm:CORRUPT"]);
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn bootstrap_flags_are_not_validated_at_a_restart() {
     for program in servers() {

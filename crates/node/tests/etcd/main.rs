@@ -14,6 +14,7 @@ mod pages;
 mod programs;
 mod readiness;
 mod requests;
+mod spellings;
 mod tls;
 mod watches;
 

@@ -72,6 +72,7 @@ mod reads;
 mod rebuilds;
 mod restores;
 mod revision_bump;
+mod saved_input;
 mod slow_requests;
 mod traces;
 mod versions;

@@ -285,7 +285,7 @@ impl PeerPort {
     ) -> PeerPort {
         let mut builder = Builder::new(ContainedExecutor(Scope::Request));
         // HTTP/1 has no pings, so an idle connection could stay open forever.
-        builder.http1().keep_alive(false).max_buf_size(MAX_HEAD_BYTES);
+        builder.http1().keep_alive(false).half_close(true).max_buf_size(MAX_HEAD_BYTES);
         builder
             .http2()
             .timer(TokioTimer::new())

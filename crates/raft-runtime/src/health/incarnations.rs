@@ -113,6 +113,12 @@ impl Incarnations {
             .collect()
     }
 
+    /// The nodes from which those processes receive health reports.
+    pub(super) fn heard_by_others(&self, now: Duration) -> BTreeSet<NodeId> {
+        let live = self.processes.values().filter(|process| process.is_heard(now));
+        live.flat_map(|process| &process.heard).map(|(node, _)| *node).collect()
+    }
+
     /// The nodes that have been sending health reports from one process for at least [`PROBATION`],
     /// and still do.
     pub(super) fn settled(&self, now: Duration) -> impl Iterator<Item = NodeId> {

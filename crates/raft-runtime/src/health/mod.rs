@@ -23,6 +23,7 @@
 
 mod diagnosis;
 mod incarnations;
+mod mesh;
 mod stall;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -111,6 +112,8 @@ struct Known {
     peers: BTreeMap<NodeId, Peer>,
     incarnations: Incarnations,
     is_lagging: bool,
+    /// Whether [`HealthMonitor::unreached_voters`] has once found none.
+    has_reached_all: bool,
     stalls: StallDetector,
     /// The last result of `stalls`.
     is_stalled: bool,
@@ -194,6 +197,28 @@ impl<R: Send + 'static> HealthMonitor<R> {
     pub(crate) fn check(&self) -> ClusterHealth {
         self.update();
         self.published.borrow().clone()
+    }
+
+    /// The running voters to which this member has had no connection since it started; see
+    /// [`mesh`].
+    pub(crate) fn unreached_voters(&self) -> BTreeSet<NodeId> {
+        let mut known = lock(&self.known);
+        let now = self.start.elapsed();
+        let status = self.workers.status();
+        if known.has_reached_all || !mesh::applies(&self.advertised_urls, now, &status, self.member)
+        {
+            return BTreeSet::new();
+        }
+
+        let heard = known.incarnations.heard_by_others(now);
+        let is_running = |id: &NodeId| {
+            status.leader == Some(*id) || heard.contains(id) || self.links.handshake(*id).is_some()
+        };
+        let others = status.membership.all_voters().filter(|id| *id != self.member);
+        let unreached: BTreeSet<_> =
+            others.filter(|id| is_running(id) && !known.is_reached(*id, now)).collect();
+        known.has_reached_all = unreached.is_empty() && status.leader.is_some();
+        unreached
     }
 
     /// Records whether this read replica is [lagging](Condition::Lagging).
@@ -401,10 +426,7 @@ impl<R: Send + 'static> HealthMonitor<R> {
         let damage = &self.observer.damage;
         let space = *self.observer.space.published.borrow();
         let now = self.start.elapsed();
-        let is_reached = |id: &NodeId| {
-            let peer = known.peers.get(id);
-            peer.is_some_and(|peer| peer.is_current(now) && peer.report.echo.is_some())
-        };
+        let is_reached = |id: &NodeId| known.is_reached(*id, now);
         let disk_pressure = self.published.borrow().disk_pressure.clone();
 
         HealthReport {
@@ -496,6 +518,13 @@ impl<R: Send + 'static> HealthMonitor<R> {
         if !is_read_replica {
             self.update();
         }
+    }
+}
+
+impl Known {
+    /// Whether this node and a peer receive each other's reports.
+    fn is_reached(&self, id: NodeId, now: Duration) -> bool {
+        self.peers.get(&id).is_some_and(|peer| peer.is_current(now) && peer.report.echo.is_some())
     }
 }
 

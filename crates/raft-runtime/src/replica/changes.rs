@@ -13,10 +13,11 @@
 //! A leader that is asked to remove itself transfers leadership first, and the next leader removes
 //! it. This spares the cluster an election timeout.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
+use balsa_panics::lock;
 use balsa_raft_core::{
     Change, InvalidChange, LeaveMode, NodeId, Rejection, RoleName, Status, Step,
 };
@@ -37,6 +38,9 @@ use crate::membership::rules::{self, Cluster};
 use crate::membership::{self, ChangePolicy, InitialMember, peers};
 use crate::workers::CallError;
 
+/// How long a name stays barred. It is twice Helm's default timeout for an upgrade.
+const BAR_TIME: Duration = Duration::from_secs(600);
+
 /// What a node needs to admit, change and remove members.
 pub(crate) struct Admission {
     /// The cluster token.
@@ -50,6 +54,8 @@ pub(crate) struct Admission {
     pub lock: Mutex<()>,
     /// Whether any caller of the peer port may join, for example because it has shown a certificate.
     pub trusts_callers: bool,
+    /// Until when each name may not join; see [`ReplicaHandle::bar_joins`].
+    pub barred: std::sync::Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Admission {
@@ -83,6 +89,19 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                 outcome => return outcome,
             }
         }
+    }
+
+    /// Keeps nodes with the `barred` names from joining or becoming voters for ten minutes, and ends
+    /// that for the `admitted` names.
+    ///
+    /// A node that joins just before its machine is deleted would be a dead voter, and could cost
+    /// the cluster its quorum. Only the leader's list has an effect, and the list is not stored. So
+    /// call this on every member.
+    pub fn bar_joins(&self, barred: Vec<String>, admitted: &BTreeSet<String>) {
+        let now = Instant::now();
+        let mut names = lock(&self.admission.barred);
+        names.retain(|name, until| now < *until && !admitted.contains(name));
+        names.extend(barred.into_iter().map(|name| (name, now + BAR_TIME)));
     }
 
     async fn send_to_leader(&self, change: &MemberChange, left: Duration) -> ChangeOutcome {
@@ -177,12 +196,12 @@ impl<R: Send + 'static> ReplicaHandle<R> {
         }
         // A read replica does not queue for the lock; it is told to retry instead. Otherwise a
         // crowd of read replicas could keep a voter from joining.
-        let lock = if request.is_read_replica {
+        let turn = if request.is_read_replica {
             self.admission.lock.try_lock().ok()
         } else {
             self.queue_for_change().await
         };
-        let Some(_lock) = lock else { return JoinStatus::Busy };
+        let Some(_lock) = turn else { return JoinStatus::Busy };
 
         let own =
             InitialMember { name: request.name.clone(), peer_urls: request.peer_urls.clone() };
@@ -221,6 +240,14 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                 Decision::Respond(status) => return status,
                 Decision::Change(steps) => steps,
             };
+            let barred_until = lock(&self.admission.barred).get(&own.name).copied();
+            if barred_until.is_some_and(|until| Instant::now() < until) {
+                tracing::info!(
+                    own.name,
+                    "not admitting a node that a scale-down is about to delete"
+                );
+                return JoinStatus::Busy;
+            }
 
             for step in &steps {
                 let (change, member) = match step {

@@ -1,7 +1,7 @@
 //! The application's interface to a running node. It sends requests with retries, and exposes the
 //! node's health, disk space and damage. It works with any state machine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -289,6 +289,12 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// Whether this node is degraded, and why.
     pub fn diagnosis(&self) -> Diagnosis {
         self.health.published.borrow().diagnosis.clone()
+    }
+
+    /// The running voters that this node has not reached since it started, probably because DNS is
+    /// out of date. While there are any, a rolling restart must not stop another member.
+    pub fn unreached_voters(&self) -> BTreeSet<NodeId> {
+        self.health.unreached_voters()
     }
 
     /// Returns `Some` if too many voters lack disk space, so that writes must be rejected; see

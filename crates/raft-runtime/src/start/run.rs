@@ -189,6 +189,7 @@ impl<R: Send + 'static> RecoveredNode<R> {
                 records,
                 lock: tokio::sync::Mutex::new(()),
                 trusts_callers: settings.network.verifies_peers() || settings.cluster.open_join,
+                barred: std::sync::Mutex::default(),
             }),
             readiness: Readiness::new(commit, settings.runtime.cancel_start.clone()),
             observer,

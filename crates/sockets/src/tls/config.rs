@@ -1,10 +1,11 @@
 //! TLS settings, and the code that loads the certificate files into `rustls` configurations.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::{fmt, fs};
 
+use balsa_input::{InputError, pem, read_bytes};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, UnixTime};
@@ -181,7 +182,7 @@ impl TlsConfig {
     }
 
     pub(super) fn read_files(&self) -> FileContents {
-        let read = |path| fs::read(path).map_err(|error| TlsError::file(path, error));
+        let read = |path| read_bytes(path).map_err(|error| TlsError::file(path, error));
         self.file_groups().into_iter().flatten().map(|path| (path.clone(), read(path))).collect()
     }
 
@@ -393,8 +394,10 @@ impl CertFiles {
     ) -> Result<Arc<SingleCertAndKey>, TlsError> {
         self.dates(contents)?;
         let invalid_key = |why: &str| TlsError::file(&self.key_file, why);
-        let key = PrivateKeyDer::from_pem_slice(&contents[&self.key_file].clone()?)
-            .map_err(|_| invalid_key("it has no private key in PEM, or the key is encrypted"))?;
+        let keys = pem_sections::<PrivateKeyDer<'_>>(&self.key_file, contents, pem::normalize);
+        let key = keys?.into_iter().next();
+        let key = key
+            .ok_or_else(|| invalid_key("it has no private key in PEM, or the key is encrypted"))?;
         let key = provider.key_provider.load_private_key(key).map_err(|_| {
             invalid_key("the key must be RSA of 2048 to 8192 bits, P-256, P-384, P-521 or Ed25519")
         })?;
@@ -446,16 +449,13 @@ fn certificates(
     path: &Path,
     contents: &FileContents,
 ) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let found = pem_sections(path, contents)?;
-    if found.is_empty() {
-        return Err(TlsError::file(path, "it has no certificate in PEM"));
-    }
-    Ok(found)
+    pem_sections(path, contents, pem::certificates)
 }
 
 /// The serial numbers in the revocation lists of a file.
 fn revoked_serials(path: &Path, contents: &FileContents) -> Result<RevokedSerials, TlsError> {
-    let mut lists: Vec<CertificateRevocationListDer<'_>> = pem_sections(path, contents)?;
+    let mut lists: Vec<CertificateRevocationListDer<'_>> =
+        pem_sections(path, contents, pem::normalize)?;
     if lists.is_empty() {
         lists.push(contents[path].clone()?.into());
     }
@@ -479,7 +479,13 @@ fn revoked_serials(path: &Path, contents: &FileContents) -> Result<RevokedSerial
     Ok(serials)
 }
 
-fn pem_sections<T: PemObject>(path: &Path, contents: &FileContents) -> Result<Vec<T>, TlsError> {
-    let sections: Result<_, _> = T::pem_slice_iter(&contents[path].clone()?).collect();
-    sections.map_err(|_| TlsError::file(path, "a PEM section is damaged or incomplete"))
+/// Parses the sections of type `T` among those that `select` finds in a file.
+fn pem_sections<T: PemObject>(
+    path: &Path,
+    contents: &FileContents,
+    select: fn(&[u8]) -> Result<String, InputError>,
+) -> Result<Vec<T>, TlsError> {
+    let text = select(&contents[path].clone()?).map_err(|why| TlsError::file(path, why))?;
+    let sections: Result<_, _> = T::pem_slice_iter(text.as_bytes()).collect();
+    sections.map_err(|_| TlsError::file(path, "a PEM section is damaged, incomplete or encrypted"))
 }

@@ -2,6 +2,7 @@
 //! long tests also compare with the previous [`Release`].
 
 pub mod script;
+pub mod spellings;
 
 use std::collections::BTreeSet;
 use std::fmt;

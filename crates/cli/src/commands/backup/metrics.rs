@@ -2,17 +2,16 @@
 
 use std::convert::Infallible;
 use std::future::{pending, ready};
-use std::net::SocketAddr;
 use std::time::Duration;
 
 use balsa_backup::{RecorderConfig, RecorderStatus, Timestamp};
+use balsa_sockets::socket::{ListenAddress, PortSharing};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::http::{Request, Response, StatusCode, header};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -22,17 +21,19 @@ use crate::failure::{ExitKind, Failure};
 /// Limits the connections, so that slow clients cannot use up the file descriptors that the
 /// recorder needs.
 const MAX_CONNECTIONS: usize = 16;
+const BACKLOG: u32 = 128;
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Serves the recorder's readiness at `/readyz`, and its metrics at any other path. Returns only if
 /// it cannot listen on the address.
 pub(crate) async fn serve(
-    address: Option<SocketAddr>,
+    address: Option<&ListenAddress>,
     status: &dyn Fn() -> RecorderStatus,
     settings: &RecorderConfig,
 ) -> Failure {
     let Some(address) = address else { return pending().await };
-    let listener = match TcpListener::bind(address).await {
+    let socket = address.bind(PortSharing::Exclusive);
+    let listener = match socket.and_then(|socket| socket.listen_tcp(BACKLOG)) {
         Ok(listener) => listener,
         Err(error) => {
             return Failure::new(ExitKind::Error, format!("cannot listen on {address}: {error}"));
@@ -66,8 +67,10 @@ pub(crate) async fn serve(
                 response.status(code).body(Full::new(page)).expect("the header is valid");
             ready(Ok::<_, Infallible>(response))
         });
-        let connection =
-            http1::Builder::new().keep_alive(false).serve_connection(TokioIo::new(socket), respond);
+        let connection = http1::Builder::new()
+            .keep_alive(false)
+            .half_close(true)
+            .serve_connection(TokioIo::new(socket), respond);
         connections.spawn(timeout(CONNECTION_TIMEOUT, connection));
     }
 }

@@ -81,7 +81,7 @@ async fn record(globals: &GlobalFlags, args: &RecordArgs) -> Result<(), Failure>
     tokio::select! {
         biased;
         _ = signals.next() => Ok(()),
-        failure = metrics::serve(args.listen_metrics, &status, &settings) => Err(failure),
+        failure = metrics::serve(args.listen_metrics.as_ref(), &status, &settings) => Err(failure),
         failed = recorder.run() => match failed? {},
     }
 }

@@ -24,6 +24,10 @@ Usage:
 This is Balsa under etcdutl's name. The data directories that it creates are not for etcd.
 ";
 
+/// The commands, and the subcommands of `snapshot`.
+const COMMANDS: [&[&str]; 2] =
+    [&["defrag", "hashkv", "help", "migrate", "snapshot", "version"], &["restore", "status"]];
+
 const WRITE_OUT: Flag = flag("write-out", Kind::Text, "simple", Role::NoEffect);
 const W: Flag = Flag { name: "w", ..WRITE_OUT };
 const TIMEOUT: Flag = flag("timeout", Kind::Text, "", Role::NoEffect);
@@ -42,13 +46,20 @@ pub(crate) enum Command {
 pub(crate) fn read(line: impl IntoIterator<Item = String>) -> Result<Command, FlagError> {
     let line = parse_args(line, &FLAGS, 3)?;
 
-    let mut values = Values::verbatim(line.flags);
-    values.set(values.given(W).map(|format| (WRITE_OUT, format.text.to_owned())));
+    let long_name = |(name, value)| (if name == W.name { WRITE_OUT.name } else { name }, value);
+    let mut values = Values::verbatim(line.flags.into_iter().map(long_name));
     if values.text(DATA_DIR).is_empty() {
         values.set([(DATA_DIR, format!("{}.etcd", values.text(NAME)))]);
     }
 
-    let words: Vec<&str> = line.words.iter().map(String::as_str).collect();
+    let mut words: Vec<&str> = line.words.iter().map(String::as_str).collect();
+    for (word, commands) in words.iter_mut().zip(COMMANDS) {
+        // As in etcdutl, a command may be abbreviated.
+        let candidates = Vec::from_iter(commands.iter().filter(|name| name.starts_with(*word)));
+        if let [command] = candidates[..] {
+            *word = command;
+        }
+    }
     let text = match words[..] {
         _ if line.help => USAGE.to_owned(),
         [] | ["help", ..] => USAGE.to_owned(),

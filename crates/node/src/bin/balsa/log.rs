@@ -114,7 +114,8 @@ pub(crate) enum LogError {
 ///
 /// If it was called before.
 pub(crate) fn start(config: &LogConfig) -> Result<(), LogError> {
-    let targets = parse_targets(&std::env::var(FILTER_VARIABLE).unwrap_or_default())?;
+    let filter = std::env::var_os(FILTER_VARIABLE).unwrap_or_default();
+    let targets = parse_targets(balsa_input::clean(&filter.to_string_lossy()))?;
     let outputs = Outputs::open(&config.outputs, config.rotation, config.format)?;
     OUTPUTS.get_or_init(|| outputs.clone());
     let log =

@@ -27,8 +27,10 @@ mod panic_injection;
 mod pid_file;
 mod restore;
 mod serve;
+mod upload;
 mod wal_dir;
 
+use std::ffi::OsString;
 use std::panic::PanicHookInfo;
 use std::path::Path;
 use std::process::ExitCode;
@@ -60,7 +62,10 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let mut words: Vec<String> = std::env::args().skip(1).collect();
+    let words = std::env::args_os().skip(1).map(OsString::into_string);
+    let Ok(mut words) = words.collect::<Result<Vec<_>, _>>() else {
+        return reject("the command line is not in UTF-8", EXIT_USAGE);
+    };
     if std::env::args_os().next().is_some_and(|program| Path::new(&program).ends_with("etcdutl")) {
         return run_etcdutl(words.into_iter());
     }
@@ -109,8 +114,11 @@ fn main() -> ExitCode {
         return reject(&message, EXIT_USAGE);
     }
 
-    let environment = std::env::vars_os()
-        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let is_setting = |name: &str| name.starts_with("ETCD_") || name.starts_with("OTEL_");
+    let environment = match balsa_input::variables(is_setting) {
+        Ok(environment) => environment,
+        Err(error) => return reject(&error.to_string(), EXIT_USAGE),
+    };
     match flags::read(line, environment) {
         Ok(Invocation::Help) => {
             print!("{}", help::usage());

@@ -215,7 +215,8 @@ fn prepare_data_dir(config: &mut Settings) -> Result<(), RunError> {
     config.cluster.replace_if_damaged =
         !config.cluster.join.is_empty() && !wal_dir::has_foreign_link(&config.data_dir);
 
-    wal_dir::place_log(&config.data_dir, config.wal_dir.as_deref())?;
+    let log_disk = config.wal_dir.clone().or_else(|| wal_dir::inherited(&config.data_dir));
+    wal_dir::place_log(&config.data_dir, log_disk.as_deref())?;
     config.node().adopt_etcd_data(config.wal_dir.as_deref())?;
     Ok(())
 }
@@ -310,6 +311,7 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
         runtime.cancel_start = cancel.clone();
     });
     notify_systemd("STATUS=opening the data or joining the cluster; the log has the details");
+    let uploads = crate::upload::refuse_unused(config);
     let mut starting = pin!(builder.launch());
     let node = tokio::select! {
         node = &mut starting => node?,
@@ -320,6 +322,7 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
         }
     };
 
+    uploads.has_data();
     ignored::warn(config, &node.client()).await;
 
     probes.close().await;

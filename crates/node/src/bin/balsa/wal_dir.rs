@@ -20,7 +20,7 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::symlink;
+use std::os::unix::fs::{MetadataExt as _, symlink};
 use std::path::{self, Path, PathBuf};
 
 use balsa_raft_runtime::directory::member_dir;
@@ -85,6 +85,22 @@ pub(crate) fn place_log(data_dir: &Path, wal_dir: Option<&Path>) -> Result<(), W
         Some(name) => follow_log(&member, &wal_dir.join(name)),
         None => move_log(data_dir, &wal_dir),
     }
+}
+
+/// The directory of etcd's log, if `member/wal` is a symlink or a mount point. It takes the place
+/// of `--wal-dir`, so that the log stays on its disk after an adoption.
+///
+/// Returns `None` if Balsa's log is somewhere else already.
+pub(crate) fn inherited(data_dir: &Path) -> Option<PathBuf> {
+    let member = member_dir(data_dir);
+    let (wal, log) = (member.join("wal"), member.join(LOG));
+    let device = |path: &Path| path.metadata().map(|found| found.dev()).ok();
+    let target = wal.canonicalize().ok()?;
+
+    let is_separate = wal.is_symlink() || device(&wal) != device(&member);
+    let is_free = log.symlink_metadata().is_err();
+    let is_there = log.canonicalize().is_ok_and(|log| log.parent() == Some(&target));
+    (is_separate && (is_free || is_there)).then_some(target)
 }
 
 /// Whether `member/log` is a symlink that Balsa did not create. [`place_log`] would not recreate

@@ -36,6 +36,31 @@ async fn a_recorder_whose_bucket_refuses_everything_exits_with_the_remedy() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the full build of kvctl; run by `make test-long`"]
+async fn the_variables_of_a_bucket_are_cleaned_or_refused() {
+    let source = Cluster::start(1, &QUICK).await;
+    let mut archive = Bucket::new(|_, _| None).serve(None);
+    archive.variables.push(("AWS_REGION", "eu-west-1".to_owned()));
+    for (_, value) in &mut archive.variables {
+        *value = format!("\"{value}\"\r\n");
+    }
+    let _recorder = archive.record(&source, "");
+    archive.wait_for(1);
+
+    for (name, value) in [
+        ("AWS_ACCESS_KEY_ID", "dum\nmy"),
+        ("AWS_SESSION_TOKEN", "a\rb"),
+        ("AWS_REGION", "eu west"),
+        ("AWS_ENDPOINT", "127.0.0.1:9000"),
+        ("AWS_ENDPOINT", "http://127.0.0.1:9000/a b"),
+    ] {
+        archive.variables.push((name, value.to_owned()));
+        assert_fails(archive.run("backup list ARCHIVE"), &format!("{name} "));
+        archive.variables.pop();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the full build of kvctl; run by `make test-long`"]
 async fn a_recorder_is_not_ready_while_its_snapshots_are_refused() {
     let source = large_source(4).await;
     let archive = Bucket::new(|_, bytes| (bytes > 1 << 20).then_some(413)).serve(None);

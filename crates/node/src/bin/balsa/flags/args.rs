@@ -33,7 +33,8 @@ pub(crate) struct Args {
 
 /// Parses a command line, without the program name. The syntax is Go's: `--name x`, `--name=x`,
 /// `-name x`, or just the name for a boolean. Up to `max_words` positional arguments may appear
-/// between the flags.
+/// between the flags. A command that has such arguments also accepts etcdutl's forms: arguments after
+/// `--`, and a flag of one letter that is joined with its value, such as `-wjson`.
 pub(crate) fn parse_args(
     args: impl IntoIterator<Item = String>,
     flags: &'static [Flag],
@@ -44,6 +45,7 @@ pub(crate) fn parse_args(
 
     while let Some(arg) = args.next() {
         if arg == "--" {
+            parsed.words.extend(args.by_ref().take(max_words - parsed.words.len()));
             return args.next().map_or(Ok(parsed), |arg| Err(not_a_flag(&arg)));
         }
         let Some(body) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
@@ -63,11 +65,17 @@ pub(crate) fn parse_args(
         }
 
         let Some(flag) = table::find(flags, name) else {
+            if let Some((letter, value)) = arg[1..].split_at_checked(1)
+                && let Some(flag) = table::find(flags, letter).filter(|_| max_words > 0)
+            {
+                parsed.flags.push((flag.name, value.to_owned()));
+                continue;
+            }
             if matches!(name, "h" | "help") {
                 parsed.help = true;
                 continue;
             }
-            if name.starts_with(EXPERIMENTAL) {
+            if name.starts_with(EXPERIMENTAL) || name.starts_with("test.") {
                 parsed.warnings.push(format!("--{name} is not known and has no effect"));
                 if value.is_none() {
                     // Skip its value, unless it is a boolean.

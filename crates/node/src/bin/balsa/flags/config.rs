@@ -3,9 +3,10 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::mpsc;
+use std::thread;
 use std::time::Duration;
-use std::{fs, thread};
 
+use balsa_input::{is_padded, read_password};
 use balsa_node::NodeBuilder;
 use balsa_node::api::{self, ConsoleMode, MetricsLevel};
 use balsa_node::backup::{Archive, KeyFile, RebuildConfig};
@@ -124,7 +125,7 @@ impl Settings {
         config.auto_compaction = auto_compaction(values, warnings)?;
         config.corruption_checks = corruption_checks(values)?;
         config.revision_bump = revision_bump(values)?;
-        config.root_password = root_password(values)?;
+        config.root_password = root_password(values, warnings)?;
         config.rebuild = rebuild(values)?;
         config.log.traces = otlp::traces(values, warnings)?;
         config.api.pushed_metrics = otlp::pushed_metrics(values, warnings)?;
@@ -207,31 +208,36 @@ impl Settings {
 
 /// Reads the root password. An unusable password is an error rather than a warning, since the store
 /// would otherwise be open to everyone.
-fn root_password(values: &Values) -> Result<Option<RootPassword>, FlagError> {
-    match (values.given(ROOT_PASSWORD), values.given(ROOT_PASSWORD_FILE)) {
-        (None, None) => Ok(None),
-        (Some(password), None) => checked_password(ROOT_PASSWORD, password.text).map(Some),
-        (None, Some(file)) => {
-            let path = file.text.to_owned();
-            let password = password_in(&path)?;
-            Ok(Some(password.reloading(move || password_in(&path).ok())))
+fn root_password(
+    values: &Values,
+    warnings: &mut Vec<String>,
+) -> Result<Option<RootPassword>, FlagError> {
+    let file = values.given(ROOT_PASSWORD_FILE).map(|file| file.text.to_owned());
+    let (flag, text) = match (values.given(ROOT_PASSWORD), &file) {
+        (None, None) => return Ok(None),
+        (Some(password), None) => (ROOT_PASSWORD, password.text.to_owned()),
+        (None, Some(path)) => {
+            let unreadable =
+                |error| FlagError::Unavailable(format!("{ROOT_PASSWORD_FILE} {path}: {error}"));
+            (ROOT_PASSWORD_FILE, read_password(path).map_err(unreadable)?)
         }
         (Some(_), Some(_)) => {
             let why = format!("set either {ROOT_PASSWORD} or {ROOT_PASSWORD_FILE}");
-            Err(FlagError::Invalid(why))
+            return Err(FlagError::Invalid(why));
         }
+    };
+
+    if is_padded(&text) {
+        warnings.push(format!(
+            "{flag}: the password has space or quotation marks around it, which count as part of it"
+        ));
     }
-}
-
-fn password_in(path: &str) -> Result<RootPassword, FlagError> {
-    let text = fs::read_to_string(path)
-        .map_err(|error| FlagError::Unavailable(format!("{ROOT_PASSWORD_FILE} {path}: {error}")))?;
-    checked_password(ROOT_PASSWORD_FILE, text.trim_end_matches(['\r', '\n']))
-}
-
-fn checked_password(flag: Flag, text: &str) -> Result<RootPassword, FlagError> {
     let invalid = || FlagError::Invalid(format!("{flag}: the password must have 1 to 72 bytes"));
-    RootPassword::new(text).ok_or_else(invalid)
+    let password = RootPassword::new(&text).ok_or_else(invalid)?;
+    Ok(Some(match file {
+        Some(path) => password.reloading(move || RootPassword::new(&read_password(&path).ok()?)),
+        None => password,
+    }))
 }
 
 /// Returns the archive in `--restore-from`, if the flag names one. The flags are validated at every

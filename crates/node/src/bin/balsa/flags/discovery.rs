@@ -89,7 +89,7 @@ fn service(values: &Values) -> Result<Discovery, FlagError> {
     };
 
     let service = DiscoveryService {
-        endpoints: text.split(',').map(str::trim).map(parse).collect::<Result<_, _>>()?,
+        endpoints: balsa_input::list(text).map(parse).collect::<Result<_, _>>()?,
         token: values.text(DISCOVERY_TOKEN).to_owned(),
         user: user.map(|(name, password)| (name.to_owned(), password.to_owned())),
         dial_timeout: limit(DISCOVERY_DIAL_TIMEOUT)?,

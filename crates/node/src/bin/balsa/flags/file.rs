@@ -63,27 +63,13 @@ type Flags = BTreeMap<&'static str, String>;
 /// Reads the flags in a file.
 pub(crate) fn read(path: &Path, warnings: &mut Vec<String>) -> Result<Flags, FlagError> {
     let at = path.display();
-    let bytes = std::fs::read(path)
+    let bytes = balsa_input::read_bytes(path)
         .map_err(|error| FlagError::Unavailable(format!("cannot read {at}: {error}")))?;
     let mut file_warnings = Vec::new();
-    let flags = decode(&bytes).and_then(|text| parse(&text, &mut file_warnings));
+    let text = balsa_input::decode(&bytes).map_err(|why| why.to_string());
+    let flags = text.and_then(|text| parse(&text, &mut file_warnings));
     warnings.extend(file_warnings.into_iter().map(|warning| format!("{at}: {warning}")));
     flags.map_err(|why| FlagError::Invalid(format!("{at}: {why}")))
-}
-
-/// Decodes UTF-8, or UTF-16 after a byte order mark. The mark is removed.
-fn decode(bytes: &[u8]) -> Result<String, String> {
-    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
-        let (pairs, rest) = bytes.as_chunks();
-        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-        String::from_utf16(&units).ok().filter(|_| rest.is_empty())
-    };
-    let text = match bytes {
-        [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
-        [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, text @ ..] | text => String::from_utf8(text.to_vec()).ok(),
-    };
-    text.ok_or_else(|| "it is neither UTF-8 nor UTF-16".to_owned())
 }
 
 fn parse(text: &str, warnings: &mut Vec<String>) -> Result<Flags, String> {

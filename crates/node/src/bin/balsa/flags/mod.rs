@@ -58,6 +58,13 @@ pub(crate) fn read(
         environment.into_iter().partition(|(name, _)| name.starts_with("OTEL_"));
     let from_environment = parse_environment(environment, &mut warnings);
 
+    for (name, value) in &from_environment {
+        let flag = line.flags.iter().rfind(|(flag, _)| flag == name);
+        if flag.is_some_and(|(_, other)| other != value) && *name != table::FEATURE_GATES.name {
+            warnings.push(format!("--{name} overrides its variable, which has another value"));
+        }
+    }
+
     let mut given: BTreeMap<&'static str, String> = BTreeMap::new();
     for (name, value) in from_environment.into_iter().chain(line.flags) {
         match given.get_mut(name) {
@@ -112,6 +119,16 @@ fn parse_environment(
         let Some(name) = variable.strip_prefix("ETCD_") else { continue };
 
         let name = name.to_lowercase().replace('_', "-");
+        let cleaned = balsa_input::variable_value(&variable, &value);
+        let value = if cleaned != value && !cleaned.is_empty() && is_literal(&name, &value) {
+            warnings.push(format!(
+                "{variable} has quotation marks, space or a line end around it, and is used with them"
+            ));
+            value
+        } else {
+            cleaned.to_owned()
+        };
+
         match table::find(table::FLAGS, &name) {
             Some(flag) if *flag == table::VERSION => {
                 warnings.push(format!("the variable {variable} cannot be set"));
@@ -126,6 +143,15 @@ fn parse_environment(
         }
     }
     flags
+}
+
+/// Whether a variable must be used exactly as it is written, as etcd does. Otherwise a member could
+/// miss its data directory and start empty, or get another id than the other members expect.
+fn is_literal(flag: &str, value: &str) -> bool {
+    let exists = |suffix| Path::new(&format!("{value}{suffix}")).exists();
+    flag == table::INITIAL_CLUSTER_TOKEN.name
+        || flag == table::NAME.name && [".balsa", ".etcd"].into_iter().any(exists)
+        || exists("")
 }
 
 #[cfg(test)]

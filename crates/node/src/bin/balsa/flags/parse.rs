@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use balsa_input::{list, read_bytes};
 use balsa_node::api::{Jwt, MetricsLevel};
 use balsa_node::backup::KeyFile;
 use balsa_node::cluster::{Epoch, InitialMember};
@@ -81,7 +82,7 @@ pub(super) fn members(value: Value<'_>) -> Result<Vec<InitialMember>, FlagError>
     let fault = |why: String| Err(value.invalid(why));
 
     let mut members: BTreeMap<String, Vec<Url>> = BTreeMap::new();
-    for part in value.text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+    for part in list(value.text) {
         let Some((name, url)) = part.split_once('=') else {
             return fault(format!("{part:?} is not of the form name=url"));
         };
@@ -128,34 +129,17 @@ pub(crate) fn log_store(value: Value<'_>) -> Result<Option<Arc<dyn LogFactory>>,
 }
 
 pub(super) fn disk_reserve(value: Value<'_>) -> Result<DiskReserve, FlagError> {
-    Ok(if value.text == "auto" { DiskReserve::Auto } else { DiskReserve::Bytes(value.number()?) })
+    Ok(if value.text == "auto" { DiskReserve::Auto } else { DiskReserve::Bytes(value.bytes()?) })
 }
 
-/// Parses `auto` or a size. The unit is written as in Kubernetes (`512Mi`), optionally followed by
-/// `B` (`512MiB`).
+/// Parses `auto` or a size.
 pub(super) fn memory_limit(value: Value<'_>) -> Result<MemoryLimit, FlagError> {
-    let text = value.text;
-    if text == "auto" {
+    if value.text == "auto" {
         return Ok(MemoryLimit::default());
     }
-
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let units =
-        ["", "k", "M", "G", "T"].into_iter().zip(0..).map(|(unit, n)| (unit, 1000_u64.pow(n)));
-    let binary =
-        ["Ki", "Mi", "Gi", "Ti"].into_iter().zip(1..).map(|(unit, n)| (unit, 1024_u64.pow(n)));
-    let unit = unit.strip_suffix('B').unwrap_or(unit);
-    let factor = units.chain(binary).find(|(known, _)| *known == unit);
-
-    match number
-        .parse::<f64>()
-        .ok()
-        .zip(factor)
-        .map(|(number, (_, factor))| (number * factor as f64) as u64)
-    {
-        Some(bytes) if bytes >= MemoryLimit::MIN_BYTES => Ok(MemoryLimit::from_bytes(bytes)),
-        Some(_) => Err(value.invalid("it must be at least 128MiB")),
-        None => Err(value.invalid("it is not a size such as 512MiB or 2G")),
+    match value.bytes()? {
+        bytes @ MemoryLimit::MIN_BYTES.. => Ok(MemoryLimit::from_bytes(bytes)),
+        _ => Err(value.invalid("it must be at least 128MiB")),
     }
 }
 
@@ -168,7 +152,7 @@ pub(super) fn metrics_level(value: Value<'_>, warnings: &mut Vec<String>) -> Met
 }
 
 pub(super) fn allowed_hosts(value: Value<'_>) -> Vec<String> {
-    value.text.split(',').map(str::to_owned).collect()
+    list(value.text).map(str::to_owned).collect()
 }
 
 /// Parses `--cors`. As in etcd, each origin must include its port.
@@ -177,13 +161,13 @@ pub(super) fn allowed_origins(value: Value<'_>) -> Result<Vec<String>, FlagError
         return Ok(vec![value.text.to_owned()]);
     }
     let check = |origin: &str| Url::parse(origin).map(|_| origin.to_owned());
-    let origins: Result<_, _> = value.text.split(',').map(str::trim).map(check).collect();
+    let origins: Result<_, _> = list(value.text).map(check).collect();
     origins.map_err(|why| value.invalid(why))
 }
 
 /// Parses `--auth-token`, and loads the key files that it names. Returns `None` for simple tokens.
 pub(super) fn jwt(value: Value<'_>, warnings: &mut Vec<String>) -> Result<Option<Jwt>, FlagError> {
-    let mut parts = value.text.split(',');
+    let mut parts = list(value.text);
     match parts.next() {
         Some("simple") => return Ok(None),
         Some("jwt") => {}
@@ -217,7 +201,7 @@ pub(super) fn jwt(value: Value<'_>, warnings: &mut Vec<String>) -> Result<Option
     }
 
     let read = |file| {
-        std::fs::read(file)
+        read_bytes(file)
             .map_err(|error| FlagError::Unavailable(format!("--auth-token: {file}: {error}")))
     };
     let private = private.map(read).transpose()?;

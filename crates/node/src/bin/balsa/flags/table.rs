@@ -168,7 +168,7 @@ flags! {
         given => config.api.txn_ops = value.number()?;
     /// maximum request size, in bytes; at most 32 MiB
     MAX_REQUEST_BYTES: Number("max-request-bytes", "1572864"),
-        given => config.api.request_bytes = value.clamped(0..=MAX_COMMAND_BYTES, warnings)?;
+        given => config.api.request_bytes = value.clamp(value.bytes()?, 0..=MAX_COMMAND_BYTES, warnings);
     /// maximum concurrent requests per connection; 0: no limit
     MAX_CONCURRENT_STREAMS: Number("max-concurrent-streams", "4294967295"),
         given => config.api.concurrent_streams = value.number_up_to(u32::MAX)?;
@@ -188,7 +188,7 @@ flags! {
     /// negative: no limit; 0: no limit for a state on disk, and 1/8 of --memory-limit for a state
     /// in memory
     QUOTA_BACKEND_BYTES: Text("quota-backend-bytes", "0"),
-        given => config.quota_bytes = value.number()?;
+        given => config.quota_bytes = value.bytes()?;
 
     // The cluster.
 
@@ -330,7 +330,7 @@ flags! {
         given => config.log.format = value.choose(parse::LOG_FORMATS)?;
     /// stderr, stdout, systemd/journal or files, comma-separated
     LOG_OUTPUTS: Text("log-outputs", "default"),
-        always => config.log.outputs = value.text.split(',').map(str::to_owned).collect();
+        always => config.log.outputs = balsa_input::list(value.text).map(str::to_owned).collect();
     /// rotate the files in --log-outputs
     ENABLE_LOG_ROTATION: Bool("enable-log-rotation", "false");
     /// rotation settings: maxsize in MiB per file, maxage in days, maxbackups as a number of files,
@@ -460,7 +460,7 @@ flags! {
         given => config.raft.transfer_slow_leader = value.switch()?;
     /// log bytes retained while a member catches up from a snapshot; at most 25% of the disk
     CATCH_UP_LOG_BYTES: Number("catch-up-log-bytes", "8589934592"),
-        given => config.raft.limits.catch_up_bytes = value.number()?;
+        given => config.raft.limits.catch_up_bytes = value.bytes()?;
     /// serve the web console at /console
     ENABLE_CONSOLE: Bool("enable-console", "true");
     /// hide the console's operations that change anything
@@ -475,7 +475,7 @@ flags! {
         given => config.storage.disk_reserve = parse::disk_reserve(value)?;
     /// how fast the member reads its data in the background to find damage; 0: never
     SCRUB_BYTES_PER_SECOND: Number("scrub-bytes-per-second", "65536"),
-        given => config.storage.scrub_bytes_per_second = value.number()?;
+        given => config.storage.scrub_bytes_per_second = value.bytes()?;
     /// newest format version the cluster may use; set it to keep an upgrade reversible; 0: no limit
     MAX_FORMAT_VERSION: Number("max-format-version", "0"),
         given => set_nonzero(&mut config.cluster.max_format_version, value.number_up_to(u32::MAX)?);

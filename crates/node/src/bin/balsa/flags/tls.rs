@@ -245,7 +245,8 @@ impl SelfSignedCert {
         let mut hosts: Vec<String> = urls.iter().map(|url| url.host().to_owned()).collect();
         hosts.sort();
         hosts.dedup();
-        let years = values.get(SELF_SIGNED_CERT_VALIDITY).clamped(1..=MAX_YEARS, warnings)?;
+        let years = values.get(SELF_SIGNED_CERT_VALIDITY);
+        let years = years.clamp(years.number()?, 1..=MAX_YEARS, warnings);
         Ok(SelfSignedCert { hosts, years: years as u32 })
     }
 

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, ToSocketAddrs};
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use balsa_go_syntax::{parse_bool, parse_flag_int, parse_flag_uint, parse_signed_duration};
+use balsa_input::{clean, list, size};
 use balsa_node::config::ListenAddress;
 use balsa_raft_net::endpoint::{Address, EndpointParts};
 
@@ -48,7 +49,9 @@ impl Values {
 
     /// Adds environment variables that are not flags. An empty one counts as not set.
     pub(crate) fn with_variables(self, variables: Vec<(String, String)>) -> Values {
-        let variables = variables.into_iter().filter(|(_, value)| !value.is_empty()).collect();
+        let cleaned = |(name, value): (String, String)| (name, clean(&value).to_owned());
+        let variables = variables.into_iter().map(cleaned);
+        let variables = variables.filter(|(_, value)| !value.is_empty()).collect();
         Values { variables, ..self }
     }
 
@@ -59,8 +62,8 @@ impl Values {
 
     /// Whether `variable`, a list of OpenTelemetry exporters, includes `otlp`.
     pub(crate) fn selects_otlp(&self, variable: &str) -> bool {
-        let mut exporters = self.variable(variable).unwrap_or_default().split(',');
-        exporters.any(|exporter| exporter.trim().eq_ignore_ascii_case("otlp"))
+        let mut exporters = list(self.variable(variable).unwrap_or_default());
+        exporters.any(|exporter| exporter.eq_ignore_ascii_case("otlp"))
     }
 
     /// Whether tracing is on.
@@ -109,7 +112,7 @@ impl Values {
             Ok((*feature, value.map_err(|_| format!("{name} must be true or false"))?))
         };
 
-        let gates = text.split(',').filter(|gate| !gate.is_empty()).map(parse);
+        let gates = list(text).map(parse);
         let gates: Result<_, String> = gates.collect();
         gates.map_err(|why| self.get(FEATURE_GATES).invalid(why))
     }
@@ -200,6 +203,13 @@ impl Value<'_> {
         number.ok_or_else(|| self.invalid("it is not a valid integer"))
     }
 
+    /// Parses a number of bytes: an integer in Go's syntax, or a size with a unit.
+    pub(crate) fn bytes<T: TryFrom<i128>>(self) -> Result<T, FlagError> {
+        let bytes = parse_integer(self.text).map_or_else(|| size(self.text).map(i128::from), Ok);
+        let bytes = bytes.map_err(|why| self.invalid(why))?;
+        T::try_from(bytes).map_err(|_| self.invalid("it is out of range"))
+    }
+
     pub(crate) fn number_up_to<T: TryFrom<i128> + Into<u64>>(self, max: T) -> Result<T, FlagError> {
         let max: u64 = max.into();
         if self.number::<u64>()? > max {
@@ -208,19 +218,18 @@ impl Value<'_> {
         self.number()
     }
 
-    /// Parses a number and clamps it to the range. Adds a warning if the number was outside the
-    /// range.
-    pub(crate) fn clamped(
+    /// Clamps `given`, the parsed value, to the range. Adds a warning if it was outside the range.
+    pub(crate) fn clamp(
         self,
+        given: usize,
         range: RangeInclusive<usize>,
         warnings: &mut Vec<String>,
-    ) -> Result<usize, FlagError> {
-        let given: usize = self.number()?;
+    ) -> usize {
         let used = given.clamp(*range.start(), *range.end());
         if used != given {
             warnings.push(format!("--{} {given} is out of range; using {used}", self.name));
         }
-        Ok(used)
+        used
     }
 
     pub(crate) fn time(self) -> Result<Duration, FlagError> {
@@ -289,7 +298,7 @@ impl Url {
     /// Parses comma-separated URLs. Returns them sorted and deduplicated.
     pub(crate) fn parse_all(text: &str) -> Result<Vec<Url>, String> {
         let mut urls = Vec::new();
-        for part in text.split(',').map(str::trim).filter(|part| !part.is_empty()) {
+        for part in list(text) {
             urls.push(Url::parse(part).map_err(|why| format!("{part}: {why}"))?);
         }
         urls.sort();
@@ -316,27 +325,9 @@ impl Url {
         ip.as_ref().map(IpAddr::to_canonical)
     }
 
-    /// The address to bind. Host names other than `localhost` are rejected, since their address may
-    /// change. As in Go, `0.0.0.0` stands for all addresses of both families.
+    /// See [`ListenAddress::resolve`].
     pub(crate) fn bind_address(&self) -> Result<ListenAddress, String> {
-        let (host, port) = match &self.address {
-            Address::Tcp { host, port } => (host.as_str(), *port),
-            Address::Unix(path) => return Ok(ListenAddress::Unix(path.into())),
-        };
-
-        if let Some(ip) = self.ip() {
-            let ip = if ip.is_unspecified() { Ipv6Addr::UNSPECIFIED.into() } else { ip };
-            return Ok(SocketAddr::new(ip, port).into());
-        }
-        if host != "localhost" {
-            return Err(format!("expected IP in URL for binding ({self})"));
-        }
-
-        let found = (host, port).to_socket_addrs();
-        let found: Vec<SocketAddr> =
-            found.map_err(|error| format!("cannot find localhost: {error}"))?.collect();
-        let first = found.iter().find(|address| address.is_ipv4()).or(found.first());
-        first.copied().map(Into::into).ok_or_else(|| "localhost has no address".to_owned())
+        ListenAddress::resolve(&self.address)
     }
 }
 
