@@ -1,7 +1,7 @@
 # Read docs/deploy/kubernetes.md before you change any of these values on a running cluster.
 #
-# Labels, annotations, affinities, node selectors, tolerations, the rules of the network policy, and
-# the values that begin with `extra` may contain templates, such as "{{ .Release.Name }}".
+# Labels, annotations, affinities, node selectors, tolerations, the rules of the network policy, `flags`
+# and the values that begin with `extra` may contain templates, such as "{{ .Release.Name }}".
 
 # A parent chart can name this value in the `condition` of its dependency, to turn Balsa off.
 enabled: true
@@ -225,8 +225,9 @@ startupProbe: {enabled: true, periodSeconds: 2, failureThreshold: 900}
 livenessProbe: {enabled: true, timeoutSeconds: 10, failureThreshold: 6}
 readinessProbe: {enabled: true, periodSeconds: 3, timeoutSeconds: 3}
 
-# A member sizes its caches and queues from limits.memory, or else from requests.memory
-# (docs/operations/limits.md). For a resource that has neither a request nor a limit, the chart
+# A member sizes its caches and queues from limits.memory, or else from requests.memory, and needs
+# at least 128Mi (docs/operations/limits.md).
+# For a resource that has neither a request nor a limit, the chart
 # requests 200m of CPU or 512Mi of memory.
 resources: {}
 

@@ -4,7 +4,8 @@ podLabels: {chart: "{{ .Chart.Name }}"}
 podAnnotations: {release: "{{ .Release.Name }}"}
 image: {pullSecrets: ["{{ .Release.Name }}-registry"]}
 service: {annotations: {release: "{{ .Release.Name }}"}}
-serviceAccount: {annotations: {release: "{{ .Release.Name }}"}}
+flags: {cors: "https://{{ .Release.Name }}:443"}
+serviceAccount: {name: "{{ .Release.Name }}-account", annotations: {release: "{{ .Release.Name }}"}}
 nodeSelector: {pool: "{{ .Release.Namespace }}"}
 tolerations: |
   - key: {{ .Release.Name }}

@@ -36,17 +36,13 @@ pub fn normalize(bytes: &[u8]) -> Result<String, InputError> {
 pub fn certificates(bytes: &[u8]) -> Result<String, InputError> {
     let mut pem = String::new();
     for section in sections(bytes)? {
-        let conversion = match &*section.label {
-            "CERTIFICATE" | "X509 CERTIFICATE" => {
-                pem += &Section { label: "CERTIFICATE".to_owned(), ..section }.to_pem();
-                continue;
-            }
-            "TRUSTED CERTIFICATE" => "openssl x509",
-            "PKCS7" => "openssl pkcs7 -print_certs",
-            _ => continue,
-        };
-        let why = format!("begins a {}. Convert it with `{conversion}`", section.label);
-        return Err(at_line(section.line, &why));
+        if section.label.ends_with("CERTIFICATE") {
+            // As in etcd, an older label such as `X509 CERTIFICATE` counts too.
+            pem += &Section { label: "CERTIFICATE".to_owned(), ..section }.to_pem();
+        } else if section.label == "PKCS7" {
+            let why = "begins a bundle in PKCS #7. Convert it with `openssl pkcs7 -print_certs`";
+            return Err(at_line(section.line, why));
+        }
     }
 
     if pem.is_empty() {
@@ -73,6 +69,12 @@ impl Section {
 fn sections(bytes: &[u8]) -> Result<Vec<Section>, InputError> {
     // `cat` leaves the byte order mark of each file, and may join two boundaries in one line.
     let text = decode_lossy(bytes).replace(BOM, "");
+    let boundaries = bytes.windows(BEGIN.len()).filter(|part| *part == BEGIN.as_bytes()).count();
+    if boundaries > text.matches(BEGIN).count() {
+        return Err(InputError::new(
+            "it begins in UTF-16, and goes on in UTF-8. Save all of it as UTF-8",
+        ));
+    }
     let text = clean(&text).replace("----------BEGIN ", "-----\r-----BEGIN ");
     let lines = (1..).zip(text.lines());
     let lines = lines.flat_map(|(number, line)| line.split('\r').map(move |part| (number, part)));
@@ -97,9 +99,11 @@ fn sections(bytes: &[u8]) -> Result<Vec<Section>, InputError> {
                 return Err(unfinished(&section));
             }
             (None, _, Some(_)) => return Err(at_line(number, "ends a section that has not begun")),
-            _ if !is_commented && (line.contains(BEGIN) || line.contains(END)) => {
-                let why = "has other text beside -----BEGIN or -----END. Restore its line breaks, \
-                           and remove any quotation marks";
+            _ if !is_commented
+                && [BEGIN, END, "BEGIN CERT"].iter().any(|sign| line.contains(sign)) =>
+            {
+                let why = "has a damaged -----BEGIN or -----END, or other text beside it. Restore \
+                           its dashes and line breaks, and remove any quotation marks";
                 return Err(at_line(number, why));
             }
             (Some(mut section), ..) => {
@@ -170,18 +174,21 @@ mod tests {
     fn what_a_parser_would_skip_is_an_error() {
         for (appended, why) in [
             (utf16(&format!("\u{feff}{B}")), "UTF-16"),
-            (B.replace('\n', " ").into_bytes(), "line 5 has other text"),
-            (B.replace('\n', "\\n").into(), "line 5 has other text"),
-            (format!("\"{B}\"").into(), "line 5 has other text"),
-            (B[1..].into(), "line 7 ends a section that has not begun"),
+            (B.replace('\n', " ").into_bytes(), "line 5 has a damaged"),
+            (B.replace('\n', "\\n").into(), "line 5 has a damaged"),
+            (format!("\"{B}\"").into(), "line 5 has a damaged"),
+            (B.replace("-----", "———").into(), "line 5 has a damaged"),
+            (B[28..].into(), "line 6 ends a section that has not begun"),
             (B[..35].into(), "line 5 begins a section that is damaged"),
             (format!("{}{A}", &B[..33]).into(), "line 5 begins a section that is damaged"),
-            (B.replace("CERT", "TRUSTED CERT").into(), "openssl x509"),
+            (B.replace("CERTIFICATE", "PKCS7").into(), "openssl pkcs7"),
             ("LS0tLS1CRUdJTiBDRVJUSUZJQ0FURS0tLS0tCg==".into(), "base64 -d"),
         ] {
             let error = certificates(&[A.as_bytes(), &appended].concat()).unwrap_err().to_string();
             assert!(error.contains(why), "{}: {error}", appended.escape_ascii());
         }
+        let mixed = [utf16(&format!("\u{feff}{A}")), B.into()].concat();
+        assert!(certificates(&mixed).unwrap_err().to_string().contains("begins in UTF-16"));
         assert_eq!(
             certificates(b"\x30\x82").unwrap_err().to_string(),
             "it has no certificate in PEM"

@@ -42,8 +42,14 @@ pub fn list(text: &str) -> impl Iterator<Item = &str> {
 ///
 /// The text is not a size.
 pub fn size(text: &str) -> Result<u64, InputError> {
-    let size = clean(text).parse::<ByteSize>();
-    size.map(|size| size.0).map_err(|_| InputError::new("it is not a size such as 512MiB or 2G"))
+    let text = clean(text);
+    // A fraction without a unit is a mistake: `2.5` is not meant to be two bytes.
+    let size = if text.ends_with(char::is_alphabetic) {
+        text.parse::<ByteSize>().ok().map(|size| size.0)
+    } else {
+        text.parse().ok()
+    };
+    size.ok_or_else(|| InputError::new("it is not a size such as 512MiB or 2G"))
 }
 
 /// The names and the values of the environment variables that `is_wanted` selects by name. The
@@ -132,7 +138,7 @@ mod tests {
         ] {
             assert_eq!(size(text), Ok(bytes), "{text:?}");
         }
-        for text in ["", "Mi", "-1", "-1G", "1,5G", "2 cores", "1G1", "NaN"] {
+        for text in ["", "Mi", "-1", "-1G", "1,5G", "2 cores", "1G1", "NaN", "2.5"] {
             assert!(size(text).is_err(), "{text:?}");
         }
     }

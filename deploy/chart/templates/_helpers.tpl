@@ -64,6 +64,10 @@ memory. A default applies only if the user has set no limit, since it could exce
 {{- define "balsa.resources" -}}
 {{- $resources := first . | default dict | deepCopy }}
 {{- $requests := $resources.requests | default dict }}
+{{- /* Kubernetes would read a limit that is null as 0. */}}
+{{- range $name, $limit := $resources.limits }}
+{{- if kindIs "invalid" $limit }}{{ $_ := unset $resources.limits $name }}{{ end }}
+{{- end }}
 {{- range $name, $default := dict "cpu" (index . 1) "memory" (index . 2) }}
 {{- if not (or (hasKey $requests $name) (get ($resources.limits | default dict) $name)) }}
 {{- $_ := set $requests $name $default }}

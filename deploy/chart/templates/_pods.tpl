@@ -46,11 +46,10 @@ also the chart's flag, which would override it.
 {{- define "balsa.addUserSettings" -}}
 {{- $container := last . }}
 {{- $env := include "balsa.expand" (list (first .) ((first .).Values.extraEnv | default list)) | fromJsonArray }}
+{{- $flags := include "balsa.expand" (list (first .) ((first .).Values.flags | default dict)) | fromJson }}
+{{- include "balsa.checkUserSettings" (list (first .) $flags $env) }}
 {{- $names := list }}
 {{- range $env }}{{ $names = append $names .name }}{{ end }}
-{{- if or (has "ETCD_DATA_DIR" $names) (has "ETCD_NAME" $names) }}
-{{- fail "remove ETCD_DATA_DIR and ETCD_NAME from extraEnv: with other values, a member would not find its data" }}
-{{- end }}
 {{- $args := list }}
 {{- range $container.args }}
 {{- if not (has (trimPrefix "--" . | splitList "=" | first | include "balsa.variable") $names) }}
@@ -61,13 +60,36 @@ also the chart's flag, which would override it.
 {{- range $container.env }}
 {{- if not (has .name $names) }}{{ $kept = append $kept . }}{{ end }}
 {{- end }}
-{{- $_ := set $container "args" (include "balsa.flags" (first .).Values.flags | fromYamlArray | concat $args) }}
+{{- $_ := set $container "args" (include "balsa.flags" $flags | fromYamlArray | concat $args) }}
 {{- $_ := set $container "env" (concat $kept $env) }}
 {{- end }}
 
+{{/* Rejects settings that would not do what they say. Takes a list of the root context, `flags` and `extraEnv`. */}}
+{{- define "balsa.checkUserSettings" -}}
+{{- $settings := dict }}
+{{- range last . }}{{ $_ := set $settings .name (.value | default "" | toString) }}{{ end }}
+{{- if or (hasKey $settings "ETCD_DATA_DIR") (hasKey $settings "ETCD_NAME") }}
+{{- fail "remove ETCD_DATA_DIR and ETCD_NAME from extraEnv: with other values, a member would not find its data" }}
+{{- end }}
+{{- range include "balsa.flags" (index . 1) | fromYamlArray }}
+{{- $flag := trimPrefix "--" . | splitn "=" 2 }}
+{{- $name := include "balsa.variable" $flag._0 }}
+{{- if and (hasKey $settings $name) (ne (get $settings $name) $flag._1) }}
+{{- fail (printf "flags.%s would override %s in extraEnv: remove one. If the flag is an old default of the chart, upgrade with --reset-then-reuse-values" $flag._0 $name) }}
+{{- end }}
+{{- $_ := set $settings $name $flag._1 }}
+{{- end }}
+{{- if hasKey $settings "ETCD_CONFIG_FILE" }}
+{{- fail "a configuration file would replace all of the chart's settings: move its keys to flags" }}
+{{- end }}
+{{- if and (eq (get $settings "ETCD_AUTO_COMPACTION_MODE") "revision") (not (or (hasKey $settings "ETCD_AUTO_COMPACTION_RETENTION") (first .).Values.extraEnvFrom)) }}
+{{- fail "the compaction mode `revision` needs a number of revisions in flags.auto-compaction-retention" }}
+{{- end }}
+{{- end }}
+
 {{/*
-The ConfigMap with the defaults of a server. Takes a list of the root context, a suffix, and the
-server's resources. A flag or a variable from any other source overrides these.
+The defaults of a server, as the data of a ConfigMap. A flag or a variable from any other source
+overrides them. Takes a list of the root context, the component, and the server's resources.
 */}}
 {{- define "balsa.defaults" -}}
 {{- $resources := include "balsa.serverResources" (last .) | fromJson }}
@@ -76,21 +98,21 @@ server's resources. A flag or a variable from any other source overrides these.
 {{- if and $resources.requests.memory (not (get ($resources.limits | default dict) "memory")) }}
 {{- $_ := set $defaults "memory-limit" (include "balsa.bytes" $resources.requests.memory | int64 | max 134217728) }}
 {{- end }}
-{{- if include "balsa.restoreFile" (first .) | and (eq (index . 1) "-defaults") }}
+{{- if include "balsa.restoreFile" (first .) | and (eq (index . 1) "member") }}
 {{- /* Clients may have seen revisions that the backup lacks. These force them to list everything again. */}}
 {{- $_ := set $defaults "bump-revision" 1000000000 }}
 {{- $_ := set $defaults "mark-compacted" true }}
 {{- end -}}
-apiVersion: v1
-kind: ConfigMap
-metadata: {{- include "balsa.metadata" (slice . 0 2) | nindent 2 }}
-data:
-  {{- range $flag, $value := $defaults }}
-  {{- /* A flag that is null removes its default. */}}
-  {{- if not (hasKey ((first $).Values.flags | default dict) $flag) }}
-  {{ include "balsa.variable" $flag }}: {{ quote $value }}
-  {{- end }}
-  {{- end }}
+# The image sets these three, and the chart's flags replace them.
+ETCD_DATA_DIR: ""
+ETCD_LISTEN_CLIENT_URLS: ""
+ETCD_ADVERTISE_CLIENT_URLS: ""
+{{- range $flag, $value := $defaults }}
+{{- /* A flag that is null removes its default. */}}
+{{- if not (hasKey ((first $).Values.flags | default dict) $flag) }}
+{{ include "balsa.variable" $flag }}: {{ quote $value }}
+{{- end }}
+{{- end }}
 {{- end }}
 
 {{- define "balsa.serverResources" -}}
@@ -206,7 +228,7 @@ container:
 {{- end }}
 
 {{- define "balsa.serviceAccount" -}}
-{{ .Values.serviceAccount.name | default (.Values.serviceAccount.create | ternary (include "balsa.fullname" .) "") }}
+{{ tpl .Values.serviceAccount.name . | default (.Values.serviceAccount.create | ternary (include "balsa.fullname" .) "") }}
 {{- end }}
 
 {{/*

@@ -36,7 +36,10 @@ data:
   ETCD_FIRST_INSTALLATION: "true"
   {{- end }}
 ---
-{{ include "balsa.defaults" (list . "-defaults" .Values.resources) }}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "balsa.metadata" (list . "-defaults") | nindent 2 }}
+data: {{- include "balsa.defaults" (list . "member" .Values.resources) | nindent 2 }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -73,6 +76,9 @@ spec:
 {{- $selector := include "balsa.selector" (list . "member") }}
 {{- $file := include "balsa.restoreFile" . }}
 {{- $rebuilds := and .Values.recorder.rebuild (not $file) }}
+annotations:
+  # A change of the defaults restarts the pods.
+  checksum/defaults: {{ include "balsa.defaults" (list . "member" .Values.resources) | sha256sum | quote }}
 pod:
   affinity: {{ include "balsa.expand" (list . .Values.affinity) }}
   # Members share a node only if there are too few nodes.

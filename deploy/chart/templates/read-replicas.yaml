@@ -1,7 +1,12 @@
 {{- /* Kubernetes deletes the replicas' volumes only if their StatefulSet is scaled down, so it stays for one more upgrade. */}}
 {{- $old := lookup "apps/v1" "StatefulSet" .Release.Namespace (include "balsa.objectName" (list . "-replica")) }}
 {{- if or .Values.readReplicas.count (dig "spec" "replicas" 0 $old) }}
-{{ include "balsa.defaults" (list . "-replica-defaults" (.Values.readReplicas.resources | default .Values.resources)) }}
+apiVersion: v1
+kind: ConfigMap
+metadata: {{- include "balsa.metadata" (list . "-replica-defaults") | nindent 2 }}
+data: {{- include "balsa.replicaDefaults" . | nindent 2 }}
+  ETCD_JOIN: {{ include "balsa.memberUrls" (list . 2380) }}
+  ETCD_INITIAL_CLUSTER_TOKEN: {{ .Release.Namespace }}/{{ include "balsa.fullname" . }}
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -20,17 +25,18 @@ spec:
   volumeClaimTemplates: {{- include "balsa.claim" (list . .Values.readReplicas.storage) | nindent 4 }}
 {{- end }}
 
+{{- define "balsa.replicaDefaults" -}}
+{{ include "balsa.defaults" (list . "read-replica" (.Values.readReplicas.resources | default .Values.resources)) }}
+{{- end }}
+
 {{- define "balsa.replicaPod" }}
+annotations:
+  checksum/defaults: {{ include "balsa.replicaDefaults" . | sha256sum | quote }}
 pod:
   affinity: {{ include "balsa.expand" (list . .Values.readReplicas.affinity) }}
 container:
   args: [--read-replica]
   envFrom:
     - configMapRef: {name: {{ include "balsa.objectName" (list . "-replica-defaults") }}}
-  env:
-    # Replicas take only these two settings from the ConfigMap. The others are for bootstrapping.
-    {{- range list "ETCD_JOIN" "ETCD_INITIAL_CLUSTER_TOKEN" }}
-    - {name: {{ . }}, valueFrom: {configMapKeyRef: {name: {{ include "balsa.fullname" $ }}, key: {{ . }}}}}
-    {{- end }}
   resources: {{ .Values.readReplicas.resources | default .Values.resources | include "balsa.serverResources" }}
 {{- end }}

@@ -832,7 +832,11 @@ pub struct BarJoinsRequest {
     pub admitted: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct BarJoinsResponse {}
+pub struct BarJoinsResponse {
+    /// The id of the member that has responded.
+    #[prost(uint64, tag = "1")]
+    pub member: u64,
+}
 /// Generated client implementations.
 #[cfg(feature = "grpc")]
 pub mod monitor_client {

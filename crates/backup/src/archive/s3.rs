@@ -12,6 +12,7 @@ use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
 use object_store::path::Path;
 use object_store::{Certificate, ClientOptions, ObjectStore, ObjectStoreExt, PutMode, RetryConfig};
 use tokio::time::timeout;
+use tonic::transport::Uri;
 use url::Url;
 
 use super::Storage;
@@ -25,6 +26,9 @@ const MAX_RETRIES: usize = 3;
 /// to what it needs at [`MIN_BYTES_PER_SECOND`].
 const SILENCE: Duration = Duration::from_secs(30);
 const MIN_BYTES_PER_SECOND: u64 = 20_000;
+
+/// S3 limits the whole name of an object to 1,024 bytes.
+const MAX_PREFIX_BYTES: usize = 900;
 
 /// The variables that select a source of credentials.
 const CREDENTIALS: [&str; 4] = [
@@ -83,7 +87,12 @@ impl Bucket {
                 "a bucket's name has only letters, digits, `.`, `-` and `_`".into(),
             ));
         }
+        if prefix.len() > MAX_PREFIX_BYTES || prefix.contains(char::is_control) {
+            let why = format!("a prefix has at most {MAX_PREFIX_BYTES} bytes, and no line end");
+            return Err(Error::Rejected(format!("s3://{bucket}: {why}")));
+        }
         let variables = variables().map_err(rejected)?;
+        check_token_file(&variables).map_err(rejected)?;
         check_profile(&variables).map_err(rejected)?;
 
         let options = ClientOptions::new().with_timeout_disabled();
@@ -128,17 +137,35 @@ fn check_variable(name: &str, value: &str) -> Result<(), &'static str> {
     use AmazonS3ConfigKey::{DefaultRegion, Region};
 
     let Some(key) = config_key(name) else { return Ok(()) };
-    let is_url = |url: Url| url.has_host() && matches!(url.scheme(), "http" | "https");
-    let is_plain = value.bytes().all(|byte| byte.is_ascii_graphic() && !b"\"<>`".contains(&byte));
     if value.contains(char::is_control) && !name.ends_with("_CERTIFICATE") {
         Err("has a line break or another control character within it")
     } else if matches!(key, Region | DefaultRegion) && !is_name(value) {
         Err("must be a name such as eu-west-1")
-    } else if name.contains("_ENDPOINT") && !(is_plain && Url::parse(value).is_ok_and(is_url)) {
+    } else if (name.contains("_ENDPOINT") || name.ends_with("_FULL_URI")) && !is_url(value) {
         Err("must be a URL such as https://s3.example.com:9000")
     } else {
         Ok(())
     }
+}
+
+/// The client uses two parsers of URLs, and each accepts something that the other rejects.
+fn is_url(text: &str) -> bool {
+    let is_uri =
+        |uri: Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
+    !text.contains('\\') && text.parse().is_ok_and(is_uri) && Url::parse(text).is_ok()
+}
+
+/// The client reads this file by itself, and puts all of it into a header.
+fn check_token_file(variables: &Variables) -> Result<(), String> {
+    const NAME: &str = "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE";
+    let token = variables.get(NAME).and_then(|path| balsa_input::read_bytes(path).ok());
+    let is_used = !variables.contains_key("AWS_ACCESS_KEY_ID");
+    if is_used && token.is_some_and(|token| token.iter().any(u8::is_ascii_control)) {
+        return Err(format!(
+            "the file in {NAME} has a line end, or is in UTF-16. Save only the token, as UTF-8"
+        ));
+    }
+    Ok(())
 }
 
 fn config_key(variable: &str) -> Option<AmazonS3ConfigKey> {

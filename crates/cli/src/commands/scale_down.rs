@@ -14,7 +14,6 @@
 //! number of pods goes down.
 
 use std::ops::Range;
-use std::slice;
 
 use balsa_proto::balsa::monitor::v1::diagnosis::Cause;
 use balsa_proto::balsa::monitor::v1::member_status::Role;
@@ -59,7 +58,7 @@ pub(super) async fn run(globals: &GlobalFlags, args: &ScaleDownArgs) -> Result<(
 
     // If the scale-down is refused, the surplus pods may be needed for a repair.
     next_removal(&members, args)?;
-    let barred = bar_joins(globals, args, pods).await;
+    let barred = bar_joins(globals, args, pods, &members).await;
     if loses_pods {
         barred?;
         members = servers.request(RequestKind::Read, list).await?;
@@ -105,26 +104,36 @@ async fn connect(
 }
 
 /// Bars the pods from `--to` up to `pods` from joining, and admits those below. Every endpoint is
-/// told, since any member may become the leader. Fails only if none could be told.
-async fn bar_joins(globals: &GlobalFlags, args: &ScaleDownArgs, pods: u32) -> Result<(), Failure> {
+/// told, since any member may become the leader. Fails unless the current leader could be told.
+async fn bar_joins(
+    globals: &GlobalFlags,
+    args: &ScaleDownArgs,
+    pods: u32,
+    members: &[Member],
+) -> Result<(), Failure> {
     let names = |ordinals: Range<u32>| {
         ordinals.take(MAX_PODS).map(|n| format!("{}-{n}", args.statefulset)).collect()
     };
     let request = BarJoinsRequest { barred: names(args.to..pods), admitted: names(0..args.to) };
+    let leader = members.iter().find(|member| leads(member));
+    let is_leader = |id| leader.is_none_or(|leader| leader.id == id);
     let send = async |server: Connection| match server.monitor().bar_joins(request.clone()).await {
+        Ok(response) => Ok(is_leader(response.into_inner().member)),
         // During an upgrade from 0.1.0, the members lack the call.
-        Err(status) if status.code() == Code::Unimplemented => Ok(()),
-        response => response.map(drop).map_err(Failure::from),
+        Err(status) if status.code() == Code::Unimplemented => Ok(true),
+        Err(status) => Err(Failure::from(status)),
     };
 
     let settings = Settings::resolve(globals)?;
-    let tell = async |endpoint: &String| {
-        let mut server = Servers::new(&settings, slice::from_ref(endpoint))?;
-        server.request(RequestKind::Idempotent, &send).await
+    let tell = async |endpoints: &[String]| {
+        Servers::new(&settings, endpoints)?.request(RequestKind::Idempotent, &send).await
     };
-    let outcomes = join_all(settings.endpoints.iter().map(tell)).await;
-    let outcome = outcomes.into_iter().reduce(Result::or).unwrap_or(Ok(()));
-    outcome.map_err(|failure| failure.within("cannot tell the members which pods may join"))
+    let outcomes = join_all(settings.endpoints.chunks(1).map(tell)).await;
+    if let Some(leader) = leader.filter(|_| !outcomes.contains(&Ok(true))) {
+        let told = tell(&leader.client_urls).await;
+        told.map_err(|failure| failure.within("cannot tell the leader which pods may join"))?;
+    }
+    Ok(())
 }
 
 async fn list(connection: Connection) -> Result<Vec<Member>, Failure> {
@@ -170,10 +179,11 @@ fn next_removal<'a>(
             .with_hint("`kvctl status` shows what is wrong. Repair those members, and try again"));
     }
 
-    let leads = |member: &Member| {
-        member.status.as_ref().is_some_and(|status| status.role() == Role::Leader)
-    };
     Ok(surplus.into_iter().min_by_key(|member| (is_healthy(member), leads(member))))
+}
+
+fn leads(member: &Member) -> bool {
+    member.status.as_ref().is_some_and(|status| status.role() == Role::Leader)
 }
 
 fn is_surplus(member: &Member, args: &ScaleDownArgs) -> bool {

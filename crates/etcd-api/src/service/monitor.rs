@@ -385,7 +385,7 @@ impl Monitor for MonitorHandler {
             return Err(Status::invalid_argument(limits));
         }
         context.backend.cluster().replica().bar_joins(barred, &admitted.into_iter().collect());
-        Ok(Response::new(wire::BarJoinsResponse {}))
+        Ok(Response::new(wire::BarJoinsResponse { member: context.backend.header().member.0 }))
     }
 }
 

@@ -127,7 +127,7 @@ async fn etcdutl_accepts_every_spelling_of_its_flags() {
             let output = Command::new(program).args(&line).current_dir(directory).output();
             let output = output.expect("run etcdutl");
             let has_restored = std::fs::remove_dir_all(directory.join("restored")).is_ok();
-            let printed = String::from_utf8(output.stdout).ok().filter(|_| !restores);
+            let printed = String::from_utf8(output.stdout);
             (output.status.success(), has_restored, printed)
         };
         assert_eq!(run(&directory.join("etcdutl")), run(&tools().join("etcdutl")), "{line:?}");

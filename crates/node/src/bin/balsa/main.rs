@@ -162,7 +162,7 @@ fn run_dev(line: impl Iterator<Item = String>) -> ExitCode {
 
 fn restore(line: impl Iterator<Item = String>) -> ExitCode {
     match RestoreOptions::read(line) {
-        Ok(Some(settings)) => run_restore(settings),
+        Ok(Some(settings)) => run_restore(settings, |summary| println!("{summary}")),
         Ok(None) => {
             print!("{}", help::restore_usage());
             ExitCode::SUCCESS
@@ -171,8 +171,8 @@ fn restore(line: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-fn run_restore(settings: RestoreOptions) -> ExitCode {
-    match settings.run() {
+fn run_restore(settings: RestoreOptions, print: fn(String)) -> ExitCode {
+    match settings.run().map(print) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => reject(&error.explain(&flags::FLAGS), EXIT_FAILURE),
     }
@@ -180,7 +180,10 @@ fn run_restore(settings: RestoreOptions) -> ExitCode {
 
 fn run_etcdutl(line: impl Iterator<Item = String>) -> ExitCode {
     match etcdutl::read(line) {
-        Ok(etcdutl::Command::Restore(settings)) => run_restore(*settings),
+        // etcdutl prints nothing to standard output here.
+        Ok(etcdutl::Command::Restore(settings)) => {
+            run_restore(*settings, |summary| eprintln!("{summary}"))
+        }
         Ok(etcdutl::Command::Print(text)) => {
             print!("{text}");
             ExitCode::SUCCESS

@@ -120,7 +120,7 @@ impl RestoreOptions {
     }
 
     /// Restores, and prints the result.
-    pub(crate) fn run(self) -> Result<(), balsa_node::backup::RestoreError> {
+    pub(crate) fn run(self) -> Result<String, balsa_node::backup::RestoreError> {
         let RestoreOptions { members, node, .. } = self;
         let mut bar = ProgressBar::new();
         let progress = &mut |fraction| bar.show(fraction);
@@ -154,13 +154,12 @@ impl RestoreOptions {
                 "balsa: keys whose lease is missing will never expire: {keys_of_missing_leases}"
             );
         }
-        println!(
+        Ok(format!(
             "Restored {} as member {member:x} ({}) of cluster {cluster:x}\n\
              members: {members}, revision: {revision}, keys: {keys}, leases: {leases}, users: {users}",
             self.data_dir.display(),
             self.name
-        );
-        Ok(())
+        ))
     }
 }
 

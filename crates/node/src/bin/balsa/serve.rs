@@ -215,9 +215,15 @@ fn prepare_data_dir(config: &mut Settings) -> Result<(), RunError> {
     config.cluster.replace_if_damaged =
         !config.cluster.join.is_empty() && !wal_dir::has_foreign_link(&config.data_dir);
 
-    let log_disk = config.wal_dir.clone().or_else(|| wal_dir::inherited(&config.data_dir));
-    wal_dir::place_log(&config.data_dir, log_disk.as_deref())?;
+    let inherited = wal_dir::inherited(&config.data_dir).filter(|_| config.wal_dir.is_none());
+    if inherited.is_none() {
+        wal_dir::place_log(&config.data_dir, config.wal_dir.as_deref())?;
+    }
     config.node().adopt_etcd_data(config.wal_dir.as_deref())?;
+    // This comes last, so that an adoption that is refused changes nothing.
+    if let Some(directory) = inherited {
+        wal_dir::place_log(&config.data_dir, Some(&directory))?;
+    }
     Ok(())
 }
 

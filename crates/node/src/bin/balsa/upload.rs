@@ -35,6 +35,12 @@ fn watch(path: PathBuf, bootstrap_member: Option<String>, has_data: &mpsc::Recei
     let upload = Upload::to(&path);
     // A file that was there before is no upload, and a scheduled backup may want to replace it.
     if path.exists() && upload.refusal().is_none() {
+        if let Some(name) = bootstrap_member {
+            tracing::warn!(
+                "this member ignores {}: only {name} restores a snapshot",
+                path.display()
+            );
+        }
         return;
     }
 

@@ -46,8 +46,8 @@ pub(crate) enum WalDirError {
     )]
     Elsewhere { found: PathBuf, wanted: PathBuf },
     #[error(
-        "the member's log is in {0}: name its directory with --wal-dir. If this data directory is \
-         a copy, it must not share the log with the original; restore a backup instead"
+        "the member's log is in {0}: mount its disk, and name its directory with --wal-dir. If this \
+         data directory is a copy, it must not share the log with the original; restore a backup instead"
     )]
     NoFlag(PathBuf),
     #[error(
@@ -98,7 +98,8 @@ pub(crate) fn inherited(data_dir: &Path) -> Option<PathBuf> {
     let target = wal.canonicalize().ok()?;
 
     let is_separate = wal.is_symlink() || device(&wal) != device(&member);
-    let is_free = log.symlink_metadata().is_err();
+    // After a crash, a move of the log may be unfinished.
+    let is_free = log.symlink_metadata().is_err() || member.join(NEW_LINK).is_symlink();
     let is_there = log.canonicalize().is_ok_and(|log| log.parent() == Some(&target));
     (is_separate && (is_free || is_there)).then_some(target)
 }

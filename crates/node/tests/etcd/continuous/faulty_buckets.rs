@@ -51,6 +51,8 @@ async fn the_variables_of_a_bucket_are_cleaned_or_refused() {
         ("AWS_SESSION_TOKEN", "a\rb"),
         ("AWS_REGION", "eu west"),
         ("AWS_ENDPOINT", "127.0.0.1:9000"),
+        ("AWS_ENDPOINT", "http:/127.0.0.1:9000"),
+        ("AWS_ENDPOINT", "http://127.0.0.1:9000\\"),
         ("AWS_ENDPOINT", "http://127.0.0.1:9000/a b"),
     ] {
         archive.variables.push((name, value.to_owned()));

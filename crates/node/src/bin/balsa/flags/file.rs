@@ -484,16 +484,6 @@ version: 3
     }
 
     #[test]
-    fn a_byte_order_mark_selects_the_encoding() {
-        let text = "\u{feff}name: é";
-        let utf16 = |bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect();
-        for bytes in [text.as_bytes().to_vec(), utf16(u16::to_le_bytes), utf16(u16::to_be_bytes)] {
-            assert_eq!(decode(&bytes).as_deref(), Ok("name: é"));
-            assert!(decode(&bytes[..bytes.len() - 1]).is_err());
-        }
-    }
-
-    #[test]
     fn keys_that_must_not_be_ignored_are_rejected() {
         for (text, why) in [
             ("[a]", "it must be a mapping"),

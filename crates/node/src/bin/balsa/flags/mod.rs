@@ -120,7 +120,7 @@ fn parse_environment(
 
         let name = name.to_lowercase().replace('_', "-");
         let cleaned = balsa_input::variable_value(&variable, &value);
-        let value = if cleaned != value && !cleaned.is_empty() && is_literal(&name, &value) {
+        let value = if cleaned != value && is_literal(&name, &value, cleaned) {
             warnings.push(format!(
                 "{variable} has quotation marks, space or a line end around it, and is used with them"
             ));
@@ -147,7 +147,11 @@ fn parse_environment(
 
 /// Whether a variable must be used exactly as it is written, as etcd does. Otherwise a member could
 /// miss its data directory and start empty, or get another id than the other members expect.
-fn is_literal(flag: &str, value: &str) -> bool {
+fn is_literal(flag: &str, value: &str, cleaned: &str) -> bool {
+    if cleaned.is_empty() {
+        // A password that has gone missing must not leave the store open.
+        return [table::ROOT_PASSWORD.name, table::ROOT_PASSWORD_FILE.name].contains(&flag);
+    }
     let exists = |suffix| Path::new(&format!("{value}{suffix}")).exists();
     flag == table::INITIAL_CLUSTER_TOKEN.name
         || flag == table::NAME.name && [".balsa", ".etcd"].into_iter().any(exists)
@@ -176,6 +180,16 @@ mod tests {
         let (mut config, warnings) = serve_config(line, &[]);
         config.api.reported_settings.clear();
         (format!("{config:?}"), warnings)
+    }
+
+    #[test]
+    fn a_blank_password_or_list_does_not_lift_a_restriction() {
+        assert!(task("", &[("ETCD_ROOT_PASSWORD_FILE", " ")]).is_err());
+        assert!(task("--host-whitelist=,", &[]).is_err());
+        let started = task("", &[("ETCD_ROOT_PASSWORD", "\n")]);
+        assert!(
+            matches!(started, Ok(Invocation::Serve(config, _)) if config.root_password.is_some())
+        );
     }
 
     #[test]

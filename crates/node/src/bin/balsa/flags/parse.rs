@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_input::{list, read_bytes};
+use balsa_input::{list, read_bytes, size};
 use balsa_node::api::{Jwt, MetricsLevel};
 use balsa_node::backup::KeyFile;
 use balsa_node::cluster::{Epoch, InitialMember};
@@ -137,7 +137,7 @@ pub(super) fn memory_limit(value: Value<'_>) -> Result<MemoryLimit, FlagError> {
     if value.text == "auto" {
         return Ok(MemoryLimit::default());
     }
-    match value.bytes()? {
+    match size(value.text).map_err(|why| value.invalid(why))? {
         bytes @ MemoryLimit::MIN_BYTES.. => Ok(MemoryLimit::from_bytes(bytes)),
         _ => Err(value.invalid("it must be at least 128MiB")),
     }
@@ -149,10 +149,6 @@ pub(super) fn metrics_level(value: Value<'_>, warnings: &mut Vec<String>) -> Met
         warnings.push(format!("{error}; using basic"));
         MetricsLevel::Basic
     })
-}
-
-pub(super) fn allowed_hosts(value: Value<'_>) -> Vec<String> {
-    list(value.text).map(str::to_owned).collect()
 }
 
 /// Parses `--cors`. As in etcd, each origin must include its port.

@@ -299,7 +299,7 @@ flags! {
     /// allowed host names of HTTP requests, comma-separated; *: all; empty: all, but without
     /// authentication, browsers need an IP address, a local name or an advertised one
     HOST_WHITELIST: Text("host-whitelist", ""),
-        given => config.api.allowed_hosts = parse::allowed_hosts(value);
+        given => config.api.allowed_hosts = value.items()?;
     /// type of auth tokens: simple, or jwt,sign-method=RS256,priv-key=FILE[,pub-key=FILE][,ttl=5m]
     AUTH_TOKEN: Text("auth-token", "simple"),
         given => config.api.jwt = parse::jwt(value, warnings)?;
@@ -330,7 +330,7 @@ flags! {
         given => config.log.format = value.choose(parse::LOG_FORMATS)?;
     /// stderr, stdout, systemd/journal or files, comma-separated
     LOG_OUTPUTS: Text("log-outputs", "default"),
-        always => config.log.outputs = balsa_input::list(value.text).map(str::to_owned).collect();
+        always => config.log.outputs = value.items()?;
     /// rotate the files in --log-outputs
     ENABLE_LOG_ROTATION: Bool("enable-log-rotation", "false");
     /// rotation settings: maxsize in MiB per file, maxage in days, maxbackups as a number of files,

@@ -255,6 +255,15 @@ impl Value<'_> {
         (!self.text.is_empty()).then(|| self.text.into())
     }
 
+    /// The items of a list. A list without items is an error, since it could lift a restriction.
+    pub(crate) fn items(self) -> Result<Vec<String>, FlagError> {
+        let items: Vec<String> = list(self.text).map(str::to_owned).collect();
+        if items.is_empty() && !self.text.is_empty() {
+            return Err(self.invalid("the list has no items"));
+        }
+        Ok(items)
+    }
+
     /// Comma-separated URLs.
     pub(crate) fn urls(self) -> Result<Vec<Url>, FlagError> {
         Url::parse_all(self.text).map_err(|why| self.invalid(why))
