@@ -5,7 +5,7 @@ use balsa_kv_statemachine::KvView;
 use balsa_kv_statemachine::background::leases::{LeaseCall, LeaseKeeper};
 use balsa_raft_core::Index;
 
-/// A bug that only the simulation of whole nodes can find; see `docs/known-failures.md`.
+/// A bug that only the simulation of whole nodes can find; see `tests/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// A leader renews a lease without asking the other nodes whether it still leads.
@@ -27,7 +27,7 @@ impl Bug {
         }
     }
 
-    /// The bug's row in the table in `docs/known-failures.md`.
+    /// The bug's row in the table in `tests/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
             Bug::RenewsUnconfirmed => 49,

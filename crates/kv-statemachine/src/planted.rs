@@ -56,7 +56,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All bugs, in the order of the table in docs/known-failures.md.
+    /// All bugs, in the order of the table in tests/known-failures.md.
     pub const ALL: &[Bug] = &[
         Bug::ExpiresByOwnClock,
         Bug::ObeysExpiryOfEarlierTerm,
@@ -96,7 +96,7 @@ impl Bug {
         }
     }
 
-    /// The bug's row in the table in docs/known-failures.md.
+    /// The bug's row in the table in tests/known-failures.md.
     pub fn row(self) -> u8 {
         match self {
             Bug::ExpiresByOwnClock => 35,

@@ -1,5 +1,5 @@
 //! The switch for planted bugs: known failures of other systems, built into the real code to show
-//! that the simulator catches them (docs/known-failures.md).
+//! that the simulator catches them (tests/known-failures.md).
 //!
 //! A bug is one `planted!` line next to the code that it breaks. Skip these lines when you read:
 //! without the feature `planted-bugs` they expand to nothing. With the feature, a line runs only

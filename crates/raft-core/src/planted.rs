@@ -135,7 +135,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All bugs, in the order of the table in docs/known-failures.md.
+    /// All bugs, in the order of the table in tests/known-failures.md.
     pub const ALL: &[Bug] = &[
         Bug::ChangesBeforeOwnTerm,
         Bug::ElectsByApplied,
@@ -233,7 +233,7 @@ impl Bug {
         }
     }
 
-    /// The bug's row in the table in docs/known-failures.md.
+    /// The bug's row in the table in tests/known-failures.md.
     pub fn row(self) -> u8 {
         match self {
             Bug::ChangesBeforeOwnTerm => 1,

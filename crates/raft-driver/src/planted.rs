@@ -9,7 +9,7 @@ use crate::error::FatalError;
 use crate::log_worker::LogWorker;
 
 /// A bug that can be planted in the driver. Each bug reproduces a failure of a real system or of a
-/// published design; see `docs/known-failures.md`.
+/// published design; see `tests/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
     /// Entries are written before the hard state (term and vote) of the same write group. A crash
@@ -42,7 +42,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All bugs, in the order of the table in `docs/known-failures.md`.
+    /// All bugs, in the order of the table in `tests/known-failures.md`.
     pub const ALL: &[Bug] = &[
         Bug::LogBeforeHardState,
         Bug::KeepsVoteInMemory,
@@ -72,7 +72,7 @@ impl Bug {
         }
     }
 
-    /// The bug's row in the table in `docs/known-failures.md`.
+    /// The bug's row in the table in `tests/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
             Bug::LogBeforeHardState => 20,

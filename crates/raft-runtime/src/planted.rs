@@ -6,7 +6,7 @@ use balsa_raft_net::EmptyNode;
 
 use crate::ReplicaHandle;
 
-/// A bug that only the simulation of whole nodes can find; see `docs/known-failures.md`.
+/// A bug that only the simulation of whole nodes can find; see `tests/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// A node reports that it is ready as soon as it has started, without catching up first.
@@ -46,7 +46,7 @@ impl Bug {
         }
     }
 
-    /// The number of the bug's row in the table in `docs/known-failures.md`.
+    /// The number of the bug's row in the table in `tests/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
             Bug::ServesBeforeReady => 68,

@@ -20,7 +20,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All bugs, in the order of their rows in `docs/known-failures.md`.
+    /// All bugs, in the order of their rows in `tests/known-failures.md`.
     pub const ALL: &[Bug] = &[Bug::SkipsSync, Bug::FlushesByParts, Bug::MarksEndOnlyAfterWrite];
 
     /// The name that selects this bug on a command line.
@@ -32,7 +32,7 @@ impl Bug {
         }
     }
 
-    /// The row in `docs/known-failures.md`.
+    /// The row in `tests/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
             Bug::SkipsSync => 23,

@@ -1,7 +1,7 @@
 //! The bugs that can be planted in exactly-once writes. Compiled only with the feature
 //! `planted-bugs`; see [`balsa_raft_core::plant`].
 
-/// A bug that applies a write twice; see `docs/known-failures.md`.
+/// A bug that applies a write twice; see `tests/known-failures.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Bug {
     /// A snapshot has the state, but not the reply table.
@@ -14,7 +14,7 @@ pub enum Bug {
 }
 
 impl Bug {
-    /// All bugs, in the order of the table in `docs/known-failures.md`.
+    /// All bugs, in the order of the table in `tests/known-failures.md`.
     pub const ALL: &[Bug] =
         &[Bug::SnapshotOmitsReplies, Bug::AppliesExpiredRetry, Bug::RetryLooksNew];
 
@@ -27,7 +27,7 @@ impl Bug {
         }
     }
 
-    /// Its row in the table in `docs/known-failures.md`.
+    /// Its row in the table in `tests/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
             Bug::SnapshotOmitsReplies => 63,

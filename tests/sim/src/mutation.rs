@@ -72,7 +72,7 @@ impl Mutation {
         self.bug.name()
     }
 
-    /// Its row in `docs/known-failures.md`.
+    /// Its row in `tests/known-failures.md`.
     pub fn row(&self) -> u8 {
         match self.bug {
             Bug::Core(bug) => bug.row(),
@@ -114,7 +114,7 @@ impl NodeBug {
         }
     }
 
-    /// Its row in `docs/known-failures.md`.
+    /// Its row in `tests/known-failures.md`.
     pub fn row(self) -> u8 {
         match self {
             NodeBug::KeepsNoRecords => 40,
@@ -123,7 +123,7 @@ impl NodeBug {
     }
 }
 
-/// All bugs, in the order of their rows in `docs/known-failures.md`.
+/// All bugs, in the order of their rows in `tests/known-failures.md`.
 pub const ALL: &[Mutation] = &[
     core(Core::ChangesBeforeOwnTerm, property::CHANGES_AFTER_COMMIT, Some(&REMOVED_LEADER)),
     core(Core::ElectsByApplied, property::ELECTION_QUORUM, Some(&INTERRUPTED_CHANGES)),

@@ -25,7 +25,7 @@ pub struct BugCase {
     pub scenario: &'static str,
 }
 
-/// All bugs that a scenario finds, in the order of their rows in `docs/known-failures.md`.
+/// All bugs that a scenario finds, in the order of their rows in `tests/known-failures.md`.
 pub const ALL: &[BugCase] = &[
     case(Bug::ElectsByApplied, Property::LeaderCompleteness, "membership"),
     case(Bug::LeavesUncommittedJoint, Property::LeaderCompleteness, "membership"),

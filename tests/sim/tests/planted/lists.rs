@@ -14,7 +14,7 @@ use balsa_sim::world::scenarios;
 
 /// The repository's tests check this table against the source of each crate, so it also has the
 /// bugs that are missing from a `Bug::ALL`.
-const KNOWN_FAILURES: &str = include_str!("../../../../docs/known-failures.md");
+const KNOWN_FAILURES: &str = include_str!("../../../known-failures.md");
 
 #[test]
 fn every_planted_bug_has_a_test_that_catches_it() {

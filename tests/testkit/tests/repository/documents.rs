@@ -70,7 +70,7 @@ fn the_troubleshooting_page_lists_every_alert() {
 /// `tests/sim/tests/planted/lists.rs` checks that a test catches each bug in this table.
 #[test]
 fn every_planted_bug_is_listed_with_its_known_failure() {
-    let table = repository::read("docs/known-failures.md");
+    let table = repository::read("tests/known-failures.md");
     for (id, bugs) in repository::planted_bugs() {
         let row = table.text.lines().find(|line| line.starts_with(&format!("| {id} |")));
         let last_cell = format!("| `{}` |", bugs.join("`, `"));
@@ -113,7 +113,8 @@ fn a_missing_file_is_reported() {
 /// All documents, including those in the root directory.
 fn documents() -> Vec<Source> {
     let mut documents = repository::files(&["docs", "crates"], "md");
-    documents.extend(["tests/README.md", "tests/compat/README.md"].map(repository::read));
+    let in_tests = ["tests/README.md", "tests/compat/README.md", "tests/known-failures.md"];
+    documents.extend(in_tests.map(repository::read));
     let in_root =
         ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md"];
     documents.extend(in_root.iter().map(|path| repository::read(path)));
