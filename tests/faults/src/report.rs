@@ -1,4 +1,4 @@
-//! Keeps the results of the fixed rows, and writes the summary and the tables of their page.
+//! Keeps the results of the fixed rows, and writes their page's summary and its appendix.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -11,6 +11,9 @@ use crate::outcome::{Figures, Outcome};
 use crate::rows::{self, Row};
 use crate::run::RECOVERY;
 use crate::verdict::{clearly_behind, failures, without_wait_for_tcp};
+
+/// The appendix with the tables, which is beside the page.
+const APPENDIX_FILE: &str = "faults-tables.md";
 
 /// The result of one row: a line of the file `faults.jsonl` beside the page.
 #[derive(Debug, Deserialize, Serialize)]
@@ -36,7 +39,7 @@ pub(crate) fn publish(record: Record, page: &Path) -> Result<()> {
         lines += &(serde_json::to_string(record)? + "\n");
     }
     fs::write(file, lines)?;
-    Ok(fs::write(page, matrix.fill_in(&fs::read_to_string(page)?)?)?)
+    matrix.fill_in(page, |path, text| Ok(fs::write(path, text)?))
 }
 
 /// The figures of one run, for the terminal.
@@ -68,17 +71,21 @@ impl Matrix {
         ))
     }
 
-    /// The page, with new text between the marks of each generated section.
-    fn fill_in(&self, page: &str) -> Result<String> {
-        let mut page = page.to_owned();
-        for (name, text) in [("summary", self.summary()), ("results", self.results())] {
+    /// Passes the page and its appendix to `write`, with new text in their generated sections.
+    fn fill_in(&self, page: &Path, write: impl Fn(&Path, String) -> Result<()>) -> Result<()> {
+        let appendix = page.with_file_name(APPENDIX_FILE);
+        let summary = (page, "summary", self.summary());
+        let results = (appendix.as_path(), "results", self.results());
+        for (path, name, text) in [summary, results] {
+            let mut page = fs::read_to_string(path)?;
             let start = format!("<!-- Start of the {name}, which `make faults` writes. -->\n");
             let end = format!("<!-- End of the {name}. -->");
             let (from, to) = (page.find(&start).zip(page.find(&end)))
                 .ok_or_else(|| format!("the page lacks the marks around its {name}"))?;
             page.replace_range(from + start.len()..to, &format!("\n{text}\n"));
+            write(path, page)?;
         }
-        Ok(page)
+        Ok(())
     }
 
     fn summary(&self) -> String {
@@ -225,7 +232,10 @@ mod tests {
     fn the_page_shows_the_recorded_results() {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/faults.md");
         let records = fs::read_to_string(page.with_extension("jsonl")).unwrap();
-        let page = fs::read_to_string(page).unwrap();
-        assert_eq!(Matrix::new(&records, None).unwrap().fill_in(&page).unwrap(), page);
+        let compare = |path: &Path, text: String| -> Result<()> {
+            assert_eq!(text, fs::read_to_string(path)?);
+            Ok(())
+        };
+        Matrix::new(&records, None).unwrap().fill_in(&page, compare).unwrap();
     }
 }
