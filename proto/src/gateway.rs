@@ -63,6 +63,7 @@ pub const GATEWAY_ROUTES: &[(&str, &str)] = &[
     ("/balsa/v1/monitor/search", "balsa.monitor.v1.Monitor/Search"),
     ("/balsa/v1/monitor/history", "balsa.monitor.v1.Monitor/History"),
     ("/balsa/v1/monitor/transfer-leadership", "balsa.monitor.v1.Monitor/TransferLeadership"),
+    ("/balsa/v1/monitor/bar-joins", "balsa.monitor.v1.Monitor/BarJoins"),
 ];
 
 /// The HTTP status for a gRPC code, as in `grpc-gateway`.

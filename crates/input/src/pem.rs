@@ -67,14 +67,15 @@ impl Section {
 }
 
 fn sections(bytes: &[u8]) -> Result<Vec<Section>, InputError> {
-    // `cat` leaves the byte order mark of each file, and may join two boundaries in one line.
-    let text = decode_lossy(bytes).replace(BOM, "");
-    let boundaries = bytes.windows(BEGIN.len()).filter(|part| *part == BEGIN.as_bytes()).count();
-    if boundaries > text.matches(BEGIN).count() {
+    let is_utf16 = matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+    if is_utf16 && bytes.windows(BEGIN.len()).any(|part| part == BEGIN.as_bytes()) {
         return Err(InputError::new(
             "it begins in UTF-16, and goes on in UTF-8. Save all of it as UTF-8",
         ));
     }
+
+    // `cat` leaves the byte order mark of each file, and may join two boundaries in one line.
+    let text = decode_lossy(bytes).replace(BOM, "");
     let text = clean(&text).replace("----------BEGIN ", "-----\r-----BEGIN ");
     let lines = (1..).zip(text.lines());
     let lines = lines.flat_map(|(number, line)| line.split('\r').map(move |part| (number, part)));

@@ -767,7 +767,9 @@ impl Returned {
                 assert_eq!(self.keys, history.at(kv.mod_revision.0 - 1, &self.range));
                 at = kv.mod_revision.0;
             }
-            let before = match kind {
+            // The version from before the revision, also if a transaction changes the key twice.
+            let before = history.0[at as usize - 1].get(&kv.key).cloned();
+            match kind {
                 EventKind::Put => {
                     let (key, kv) = short(kv);
                     self.keys.insert(key, kv)

@@ -68,13 +68,15 @@ fn service(values: &Values) -> Result<Discovery, FlagError> {
     let text = values.text(DISCOVERY_ENDPOINTS);
     let invalid = |why| values.get(DISCOVERY_ENDPOINTS).invalid(why);
     let parse = |endpoint: &str| {
-        if endpoint.is_empty() {
-            return Err(invalid("it must not contain empty endpoints".to_owned()));
-        }
         let scheme = if endpoint.contains("://") { "" } else { scheme };
         let address = format!("{scheme}{endpoint}").parse::<PeerAddress>();
         address.map_err(|error| invalid(format!("{endpoint}: {}", error.why)))
     };
+
+    let endpoints: Vec<_> = balsa_input::list(text).map(parse).collect::<Result<_, _>>()?;
+    if endpoints.is_empty() {
+        return Err(invalid("an endpoint is required".to_owned()));
+    }
 
     let user = match (values.text(DISCOVERY_USER), values.text(DISCOVERY_PASSWORD)) {
         ("", _) => None,
@@ -89,7 +91,7 @@ fn service(values: &Values) -> Result<Discovery, FlagError> {
     };
 
     let service = DiscoveryService {
-        endpoints: balsa_input::list(text).map(parse).collect::<Result<_, _>>()?,
+        endpoints,
         token: values.text(DISCOVERY_TOKEN).to_owned(),
         user: user.map(|(name, password)| (name.to_owned(), password.to_owned())),
         dial_timeout: limit(DISCOVERY_DIAL_TIMEOUT)?,
@@ -154,7 +156,7 @@ mod tests {
             ("--discovery-srv=a --discovery-endpoints=a:1", "multiple discovery"),
             ("--discovery-token=t", "both --discovery-token and"),
             ("--discovery-endpoints=a:1", "both --discovery-token and"),
-            ("--discovery-token=t --discovery-endpoints=a:1,", "empty endpoints"),
+            ("--discovery-token=t --discovery-endpoints=,", "an endpoint is required"),
             ("--discovery-token=t --discovery-endpoints=a", "the port is missing"),
             ("--discovery-token=t --discovery-endpoints=a:1 --discovery-key=k", "both be set"),
             ("--discovery=https://discovery.etcd.io/a", "use --discovery-endpoints"),

@@ -58,10 +58,11 @@ pub(crate) fn read(
         environment.into_iter().partition(|(name, _)| name.starts_with("OTEL_"));
     let from_environment = parse_environment(environment, &mut warnings);
 
+    let mut overrides = Vec::new();
     for (name, value) in &from_environment {
         let flag = line.flags.iter().rfind(|(flag, _)| flag == name);
         if flag.is_some_and(|(_, other)| other != value) && *name != table::FEATURE_GATES.name {
-            warnings.push(format!("--{name} overrides its variable, which has another value"));
+            overrides.push(format!("--{name} overrides its variable, which has another value"));
         }
     }
 
@@ -82,7 +83,9 @@ pub(crate) fn read(
     }
 
     let path = values.text(table::CONFIG_FILE).to_owned();
-    if !path.is_empty() {
+    if path.is_empty() {
+        warnings.extend(overrides);
+    } else {
         warnings.push(format!("using only {path}; flags and environment are ignored"));
         let mut from_file = Values::new(file::read(Path::new(&path), &mut warnings)?);
 
@@ -197,7 +200,7 @@ mod tests {
         let environment = [("ETCD_NAME", "e"), ("ETCD_MAX_TXN_OPS", "7"), ("HOME", "/")];
         let (config, warnings) = serve_config("--name l", &environment);
         assert_eq!((config.name.as_str(), config.api.txn_ops), ("l", 7));
-        assert_eq!(warnings, Vec::<String>::new());
+        assert_eq!(warnings, ["--name overrides its variable, which has another value"]);
     }
 
     #[test]
