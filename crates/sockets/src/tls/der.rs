@@ -3,6 +3,12 @@
 //! Certificate extensions are parsed with this module and not with `x509-parser`, so that Balsa
 //! accepts the same certificates as etcd. `x509-parser` accepts some extensions that etcd rejects,
 //! and rejects flaws in parts of other extensions that etcd ignores.
+//!
+//! The crate `der` decodes lengths, booleans and integers. Tags stay plain bytes, because `der`
+//! rejects tags that it does not know, and etcd skips such elements.
+
+use der::asn1::{AnyRef, IntRef};
+use der::{Decode as _, DecodeValue, Encode as _, FixedTag, Length};
 
 pub(crate) const BOOLEAN: u8 = 0x01;
 pub(crate) const INTEGER: u8 = 0x02;
@@ -38,20 +44,10 @@ impl<'a> Reader<'a> {
 
     /// Reads the next element, whatever its tag. Returns its tag and its contents.
     pub(crate) fn any(&mut self) -> Option<(u8, &'a [u8])> {
-        let (&[tag, first], mut rest) = self.0.split_first_chunk()?;
-        let length = match first {
-            // No certificate needs a tag of several bytes.
-            _ if tag & 0x1f == 0x1f => return None,
-            0..=0x7f => usize::from(first),
-            0x81..=0x84 => {
-                let digits = rest.split_off(..usize::from(first - 0x80))?;
-                let length = digits.iter().fold(0, |sum, &digit| sum << 8 | usize::from(digit));
-                (length >= 0x80 && digits[0] != 0).then_some(length)?
-            }
-            _ => return None,
-        };
-
-        let contents = rest.split_off(..length)?;
+        // No certificate needs a tag of several bytes.
+        let (&tag, rest) = self.0.split_first().filter(|(tag, _)| *tag & 0x1f != 0x1f)?;
+        let (length, mut rest) = Length::from_der_partial(rest).ok()?;
+        let contents = rest.split_off(..usize::try_from(length).ok()?)?;
         self.0 = rest;
         Some((tag, contents))
     }
@@ -74,18 +70,12 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn boolean(&mut self) -> Option<bool> {
-        match self.contents(BOOLEAN)? {
-            [0] => Some(false),
-            [0xff] => Some(true),
-            _ => None,
-        }
+        decode(self.contents(BOOLEAN)?)
     }
 
     /// Reads an integer of up to 64 bits, which must have this tag.
     pub(crate) fn integer(&mut self, tag: u8) -> Option<i64> {
-        let digits = self.contents(tag).filter(|digits| is_integer(digits) && digits.len() <= 8)?;
-        let sign = i64::from(digits[0].cast_signed() >> 7);
-        Some(digits.iter().fold(sign, |sum, &digit| sum << 8 | i64::from(digit)))
+        decode(self.contents(tag)?)
     }
 
     /// Reads an object identifier, and returns its contents without decoding them.
@@ -116,7 +106,7 @@ impl<'a> Reader<'a> {
 
 /// Whether the bytes are a valid DER integer: not empty, and without a redundant leading byte.
 pub(crate) fn is_integer(digits: &[u8]) -> bool {
-    !matches!(digits, [] | [0, 0..0x80, ..] | [0xff, 0x80..=0xff, ..])
+    decode::<IntRef<'_>>(digits).is_some()
 }
 
 /// Whether the bytes are a valid DER object identifier: a sequence of base-128 numbers without
@@ -135,10 +125,43 @@ pub(crate) fn has_small_numbers(oid: &[u8]) -> bool {
 }
 
 pub(crate) fn encode(tag: u8, contents: &[u8]) -> Vec<u8> {
-    let length = contents.len();
-    if length < 0x80 {
-        return [&[tag, length as u8], contents].concat();
+    let length = Length::try_from(contents.len()).and_then(|length| length.to_der());
+    [&[tag], &*length.expect("a certificate is shorter than 4 GiB"), contents].concat()
+}
+
+/// Decodes the contents of an element as a `T`.
+fn decode<'a, T: DecodeValue<'a> + FixedTag + 'a>(contents: &'a [u8]) -> Option<T> {
+    AnyRef::new(T::TAG, contents).ok()?.decode_as().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_shortest_encoding_of_an_integer_is_read() {
+        for (digits, value) in [
+            (&[0][..], Some(0)),
+            (&[0xff], Some(-1)),
+            (&[0, 0x80], Some(128)),
+            (&[0xff, 0x7f], Some(-129)),
+            (&i64::MIN.to_be_bytes(), Some(i64::MIN)),
+            (&[], None),
+            (&[0, 0x7f], None),
+            (&[0xff, 0x80], None),
+        ] {
+            assert_eq!(Reader(&encode(INTEGER, digits)).integer(INTEGER), value, "{digits:?}");
+            assert_eq!(is_integer(digits), value.is_some(), "{digits:?}");
+        }
+        assert_eq!(Reader(&encode(INTEGER, &[1; 9])).integer(INTEGER), None);
     }
-    let digits = &length.to_be_bytes()[length.leading_zeros() as usize / 8..];
-    [&[tag, 0x80 | digits.len() as u8], digits, contents].concat()
+
+    #[test]
+    fn any_tag_of_one_byte_is_read_but_only_the_shortest_length() {
+        let contents = [7; 300];
+        assert_eq!(Reader(&encode(0x0f, &contents)).any(), Some((0x0f, &contents[..])));
+        for malformed in [&[4, 0x81, 1, 7][..], &[4, 0x80, 0, 0], &[4, 2, 7], &[0x1f, 1, 7]] {
+            assert_eq!(Reader(malformed).any(), None, "{malformed:?}");
+        }
+    }
 }
