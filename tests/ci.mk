@@ -5,7 +5,7 @@
 ON_ROCKSDB := basics:: compaction:: crashes:: durability:: linearizable:: live_copies:: lost_tails:: \
 	offline:: reads:: revision_bump:: wal_dir::
 
-.PHONY: deps check-console test-extras extended test-extended test-console test-docs test-full fmt-check clippy deny
+.PHONY: deps check-console test-extras extended test-extended test-console test-docs test-full fmt-check clippy deny lint
 
 # Install the system packages for the full build with apt, or list them when not root.
 deps:
@@ -73,6 +73,7 @@ test-docs: docs
 define test-server
 PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --no-fail-fast --test etcd --test storage --test etcdctl -- --test-threads=6
 PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --test process -- --test-threads=6 $(2)
+PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --test process -- --ignored live_copies::
 endef
 
 # Run the tests whose outcome depends on RocksDB or etcd.
@@ -94,6 +95,10 @@ fmt-check:
 # --benches includes the unit tests.
 clippy: deps
 	cargo clippy $(EVERYTHING) --lib --bins --examples --benches --test '*' -- -D warnings
+
+# Lint the shell, Python and Go files. `make test-console` lints the TypeScript files.
+lint:
+	scripts/lint $(TARGET_DIR)/etcd
 
 deny:
 	@if command -v cargo-deny >/dev/null; then \

@@ -182,12 +182,10 @@ async fn a_copy_that_raced_with_a_snapshot_is_exported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RocksDB; run by `.ci/run`"]
 async fn the_state_is_exported_if_it_is_ahead_of_the_log_or_the_only_starting_point() {
     let cluster = member_with_snapshots(&[]).await;
     let home = cluster.directory();
-    if !succeed(home, "balsa --version").contains("Build: full") {
-        return;
-    }
 
     let older =
         "rm -r log snapshots; cp -r ../../earlier/member/log ../../earlier/member/snapshots .";
@@ -215,13 +213,20 @@ async fn the_files_of_another_cluster_are_not_exported() {
         let error = export_after(home, &script).expect_err(&script);
         assert!(error.contains("mixes the files of two members"), "{script}: {error}");
     }
+}
 
-    if succeed(home, "balsa --version").contains("Build: full") {
-        let state = format!("rm -r state; cp -r {theirs}/state .");
-        let exported = export_after(home, &state).expect("export");
-        assert!(exported.contains("belongs to another member"), "{exported}");
-        assert_exports_everything(home, &state);
-    }
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs RocksDB; run by `.ci/run`"]
+async fn the_state_of_another_cluster_is_not_exported() {
+    let cluster = member_with_snapshots(&[]).await;
+    let home = cluster.directory();
+    let other = member_with_snapshots(&[]).await;
+    let theirs = other.directory().join("n1/member/state");
+
+    let state = format!("rm -r state; cp -r {} .", theirs.display());
+    let exported = export_after(home, &state).expect("export");
+    assert!(exported.contains("belongs to another member"), "{exported}");
+    assert_exports_everything(home, &state);
 }
 
 #[tokio::test(flavor = "multi_thread")]

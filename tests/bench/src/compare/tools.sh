@@ -2,6 +2,8 @@
 #
 # Its arguments are the working directory, the members' endpoints, and two free addresses. The
 # directory `bin` has links to the programs of the side that is measured.
+#
+# shellcheck shell=bash disable=SC2034 # The scripts in tools.rs use the variables.
 set -euo pipefail
 shopt -s inherit_errexit
 trap stop_jobs EXIT
@@ -51,7 +53,7 @@ until_printed() {
 # await ADDRESS PATH TEXT: polls the latest job until its page has the text. Only builtins run, so
 # the polls do not count as CPU time.
 await() {
-    local page= deadline=$((SECONDS + 120))
+    local page='' deadline=$((SECONDS + 120))
     until [[ $page == *"$3"* ]]; do
         kill -0 $!
         ((SECONDS < deadline))
@@ -81,7 +83,7 @@ record() {
 follow() {
     local deadline=$((SECONDS + 120))
     ETCDCTL_ENDPOINTS=$spare ctl standby follow "$1" &
-    until [[ $(at "$spare" ctl standby status -w json) == *\"revision\":$(<revision)[,}]* ]]; do
+    until [[ $(at "$spare" ctl standby status -w json) == *\"revision\":$(<revision)[,\}]* ]]; do
         kill -0 $!
         ((SECONDS < deadline))
         read -rt 0.05 <>pipe || true

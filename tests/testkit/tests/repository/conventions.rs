@@ -57,12 +57,13 @@ fn simulated_nodes_choose_no_branch_at_random() {
     }
 }
 
-/// `make test-long` runs every ignored test, so `#[ignore]` must not be used for anything else.
+/// No test is switched off: an ignored test is a long one, or one that needs RocksDB.
 #[test]
-fn only_long_tests_are_ignored() {
+fn an_ignored_test_names_the_command_that_runs_it() {
     for source in repository::rust() {
         for line in source.text.lines().filter(|line| line.trim().starts_with("#[ignore")) {
-            assert!(line.ends_with("run by `make test-long`\"]"), "{}: {line}", source.path);
+            let endings = ["run by `make test-long`\"]", "needs RocksDB; run by `.ci/run`\"]"];
+            assert!(endings.iter().any(|ending| line.ends_with(ending)), "{}: {line}", source.path);
         }
     }
 }
