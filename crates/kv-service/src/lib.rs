@@ -39,12 +39,11 @@
 //! | Module | Contents |
 //! |---|---|
 //! | `start`, `service`, `bump` | start and stop; bumping the revision of a forced new cluster |
-//! | `client` | every request, one file for each feature; follow a write from `client/mod.rs` |
+//! | `backend` | every request, one file for each feature; follow a write from `backend/kv.rs` |
 //! | `memory` | the memory budget: how it is sized and divided |
 //! | `pacer` | how much of a flood of writes may be in flight while others write |
-//! | `background` | automatic compaction, corruption checks, the alarm `NOSPACE` |
-//! | `space`, `deletes` | which puts and deletes fit on the disk |
-//! | `quota` | which puts fit into the quota, and who raises its alarm |
+//! | `background` | automatic compaction and corruption checks |
+//! | `space` | which puts and deletes fit on the disk and into the quota, and the alarm `NOSPACE` |
 //! | `calls`, `peer_service` | calls between members: lease renewals, hashes, status, timelines, writers, leader transfers |
 //!
 //! The deterministic logic that all replicas share is in [`balsa_kv_statemachine`]. This crate adds
@@ -52,38 +51,36 @@
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
+mod backend;
 mod background;
 mod bump;
 mod calls;
-mod client;
-mod deletes;
 mod error;
 mod memory;
 mod pacer;
 mod peer_service;
 #[cfg(feature = "planted-bugs")]
 mod planted;
-mod quota;
 mod service;
 mod space;
 mod start;
 
+pub use backend::{
+    Auth, AuthConfig, Backup, Client, ClientLimits, Cluster, Consistency, FormatVersions, Header,
+    LeaseCounts, Maintenance, NodeActivity, NodeStatus, RootPassword, UnusableRoot,
+};
 pub use background::corruption::{CorruptionChecks, InconsistencyError};
 pub use balsa_client::kv::Watch;
 pub use balsa_client::lease::{ElectionObserver, LeaseGuard, LeaseTime, LockGuard};
 pub use balsa_client::{Error, SharedError};
 pub use balsa_raft_runtime::{Cause, Condition, Diagnosis};
-pub use client::{
-    Auth, AuthConfig, Backup, Client, ClientLimits, Cluster, Consistency, FormatVersions, Header,
-    LeaseCounts, Maintenance, NodeActivity, NodeStatus, RootPassword, UnusableRoot,
-};
 
 pub use memory::MemoryLimit;
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
-pub use quota::Quota;
 pub use service::{KvConfig, KvService};
 pub use space::SpaceLimit;
+pub use space::quota::Quota;
 pub use start::{KvStartError, StartUntil, StateCondition, StateFactory, StateInMemory};
 
 // The crates whose types appear in this crate's signatures.
@@ -98,7 +95,7 @@ pub use {
 /// Beyond the ordinary calls of a [`Client`], they let a server act for a remote caller, account
 /// for that caller's memory, and serve many watchers or leases on one stream.
 pub mod server {
-    pub use crate::client::{
+    pub use crate::backend::{
         Auditor, Backend, BrowsePage, Identity, ListReader, MeteredResponse, NodeWatchStream,
         PeerHandler, RenewalBatch, StreamItem, Waits, WriteOutcome, WriteRecord, WriteStep,
         is_denial, network,

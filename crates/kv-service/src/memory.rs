@@ -23,7 +23,7 @@ use balsa_raft_driver::DriverLimits;
 use balsa_raft_runtime::READ_THREADS;
 use balsa_raft_runtime::environment::Environment;
 
-use crate::client::UNPOOLED_READS;
+use crate::backend::UNPOOLED_READS;
 
 /// The most memory that one connection's unsent responses may take, in bytes. At this limit,
 /// further responses wait until the client has read some.

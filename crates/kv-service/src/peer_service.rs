@@ -10,9 +10,9 @@ use balsa_raft_net::{ApplicationService, Page, PeerError};
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::backend::{Backend, Inner};
 use crate::background::corruption;
 use crate::calls::{PeerRequest, PeerResponse};
-use crate::client::{Backend, Inner};
 
 /// Serves the calls that other members make to this store. It holds only a weak reference, so that
 /// an open peer connection does not keep the store alive.

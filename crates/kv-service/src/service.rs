@@ -6,10 +6,10 @@ use balsa_kv_statemachine::Reply;
 use balsa_kv_statemachine::background::AutoCompaction;
 use balsa_raft_runtime::{NodeError, Replica};
 
+use crate::backend::{AuthConfig, Backend, Client, ClientLimits, RootPassword};
 use crate::background::corruption::CorruptionChecks;
-use crate::client::{AuthConfig, Backend, Client, ClientLimits, RootPassword};
 use crate::memory::MemoryLimit;
-use crate::quota::Quota;
+use crate::space::quota::Quota;
 
 /// The settings of the key-value store.
 #[derive(Clone, Debug, Default)]

@@ -15,13 +15,13 @@ use balsa_raft_runtime::{OpenedNode, Settings, StartError, StartReport, StartedN
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{RawStateMachine, StateStore, StorageError};
 
+use crate::backend::{Backend, BackendConfig, Inner, PublishedMembers};
 use crate::background::corruption::{InconsistencyError, find_inconsistency};
-use crate::background::space::{keep_limits, reclaim_space};
 use crate::background::{compact_automatically, publish};
 use crate::bump::PendingBump;
-use crate::client::{Backend, BackendConfig, Inner, PublishedMembers};
 use crate::peer_service::PeerService;
 use crate::service::{KvConfig, KvService};
+use crate::space::jobs::{keep_limits, reclaim_space};
 use crate::space::space_needs;
 
 /// Opens the store that holds a node's state.

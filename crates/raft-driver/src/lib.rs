@@ -105,18 +105,15 @@
 //! | [`queues`] | the workers' inboxes and outputs |
 //! | [`request`] | client requests, their responses, and admission control |
 //! | [`recovery`] | crash recovery at startup |
-//! | [`join`], [`disk_pressure`] | the decisions with which a cluster manages its members |
 
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod apply_worker;
 mod config;
-pub mod disk_pressure;
 mod driver;
 mod error;
 pub mod fetch_worker;
 mod force_new_cluster;
-pub mod join;
 pub mod log_worker;
 #[cfg(feature = "planted-bugs")]
 mod planted;

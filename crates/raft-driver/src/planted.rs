@@ -2,7 +2,6 @@
 //! `planted-bugs`; see [`balsa_raft_core::plant`].
 
 use balsa_raft_core::{HardState, NodeId, SnapshotMeta, TransferId};
-use balsa_raft_net::ClusterView;
 use balsa_raft_storage::LogWrite;
 
 use crate::error::FatalError;
@@ -22,19 +21,9 @@ pub enum Bug {
     /// The log is reset to begin after a received snapshot, before that snapshot has become the
     /// node's newest one.
     ResetsLogFirst,
-    /// Puts are rejected as soon as one voter is low on disk.
-    OneFullDiskStopsPuts,
-    /// A node with an empty directory bootstraps a new cluster although some of the other nodes
-    /// have not responded.
-    BootstrapsWhenAlone,
-    /// A node with an empty directory reuses the id of an existing member with the same name.
-    WipedKeepsId,
     /// When a peer's process is reported to have exited, the leader forgets which writes it has
     /// accepted from that peer. It then accepts a duplicate of such a write.
     ForgetsForwardsOfGonePeer,
-    /// The leader lets a damaged member replace itself, although the intact voters do not form a
-    /// quorum.
-    RepairsWithoutQuorum,
     /// Writes are acknowledged although the log's files were deleted or replaced.
     IgnoresLostFiles,
     /// A member follows a leader although it knows another leader for one of that leader's terms.
@@ -47,11 +36,7 @@ impl Bug {
         Bug::LogBeforeHardState,
         Bug::KeepsVoteInMemory,
         Bug::ResetsLogFirst,
-        Bug::OneFullDiskStopsPuts,
-        Bug::BootstrapsWhenAlone,
-        Bug::WipedKeepsId,
         Bug::ForgetsForwardsOfGonePeer,
-        Bug::RepairsWithoutQuorum,
         Bug::IgnoresLostFiles,
         Bug::IgnoresTermLeaders,
     ];
@@ -62,11 +47,7 @@ impl Bug {
             Bug::LogBeforeHardState => "log-before-hard-state",
             Bug::KeepsVoteInMemory => "keeps-vote-in-memory",
             Bug::ResetsLogFirst => "resets-log-first",
-            Bug::OneFullDiskStopsPuts => "one-full-disk-stops-puts",
-            Bug::BootstrapsWhenAlone => "bootstraps-when-alone",
-            Bug::WipedKeepsId => "wiped-keeps-id",
             Bug::ForgetsForwardsOfGonePeer => "forgets-forwards-of-gone-peer",
-            Bug::RepairsWithoutQuorum => "repairs-without-quorum",
             Bug::IgnoresLostFiles => "ignores-lost-files",
             Bug::IgnoresTermLeaders => "ignores-term-leaders",
         }
@@ -78,11 +59,7 @@ impl Bug {
             Bug::LogBeforeHardState => 20,
             Bug::KeepsVoteInMemory => 31,
             Bug::ResetsLogFirst => 42,
-            Bug::OneFullDiskStopsPuts => 44,
-            Bug::BootstrapsWhenAlone => 61,
-            Bug::WipedKeepsId => 62,
             Bug::ForgetsForwardsOfGonePeer => 70,
-            Bug::RepairsWithoutQuorum => 80,
             Bug::IgnoresLostFiles => 86,
             Bug::IgnoresTermLeaders => 88,
         }
@@ -92,11 +69,6 @@ impl Bug {
 /// Implements [`Bug::KeepsVoteInMemory`].
 pub(crate) fn without_vote(hard_state: HardState) -> HardState {
     HardState { vote: None, ..hard_state }
-}
-
-/// Implements [`Bug::WipedKeepsId`].
-pub(crate) fn id_by_name(name: &str, views: &[&ClusterView]) -> Option<NodeId> {
-    views.iter().find_map(|view| Some(view.members.iter().find(|member| member.name == name)?.id))
 }
 
 impl LogWorker {

@@ -157,7 +157,7 @@ pub enum ChangeFailure {
 pub type ChangeOutcome = Result<CommittedChange, ChangeFailure>;
 
 /// A node's request to join the cluster, or to have its current address recorded if it is already a
-/// member. `balsa_raft_driver::join` describes how the leader decides.
+/// member. `balsa_raft_runtime::joining` describes how the leader decides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinRequest {
     /// The lineage (application, cluster id and epoch) of the node's data directory.

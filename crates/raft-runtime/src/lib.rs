@@ -27,7 +27,6 @@
 
 mod builder;
 pub mod config;
-mod credential;
 mod damage;
 pub mod directory;
 pub mod environment;
@@ -35,6 +34,7 @@ mod error;
 mod format;
 mod health;
 pub mod identity;
+pub mod joining;
 pub mod membership;
 pub mod offline;
 mod opened_directory;
@@ -53,7 +53,6 @@ mod watermark;
 mod workers;
 
 pub use balsa_raft_net::DiskPressure;
-pub use credential::{Clearance, JoinCredential};
 pub use damage::ReplacementOutcome;
 pub use directory::DataDir;
 pub use error::{
@@ -61,6 +60,7 @@ pub use error::{
     StartError, with_causes,
 };
 pub use health::{Cause, ClusterHealth, Condition, Diagnosis};
+pub use joining::credential::{Clearance, JoinCredential};
 #[cfg(feature = "planted-bugs")]
 pub use planted::Bug;
 pub use replica::{FormatVersions, MemberRecords, NotReady, RETRY_BACKOFF, Replica, ReplicaHandle};

@@ -2,7 +2,7 @@
 //! Compiled only with the feature `planted-bugs`; see [`balsa_raft_core::plant`].
 
 use balsa_raft_core::NodeId;
-use balsa_raft_net::EmptyNode;
+use balsa_raft_net::{ClusterView, EmptyNode};
 
 use crate::ReplicaHandle;
 
@@ -28,6 +28,16 @@ pub enum Bug {
     ForgetsLostTail,
     /// A node joins without a credential, although authentication is enabled.
     AdmitsStrangers,
+    /// The leader lets a damaged member replace itself, although the intact voters do not form a
+    /// quorum.
+    RepairsWithoutQuorum,
+    /// A node with an empty directory reuses the id of an existing member with the same name.
+    WipedKeepsId,
+    /// A node with an empty directory bootstraps a new cluster although some of the other nodes
+    /// have not responded.
+    BootstrapsWhenAlone,
+    /// Puts are rejected as soon as one voter is low on disk.
+    OneFullDiskStopsPuts,
 }
 
 impl Bug {
@@ -43,6 +53,10 @@ impl Bug {
             Bug::GivesUpVerification => "gives-up-verification",
             Bug::ForgetsLostTail => "forgets-lost-tail",
             Bug::AdmitsStrangers => "admits-strangers",
+            Bug::RepairsWithoutQuorum => "repairs-without-quorum",
+            Bug::WipedKeepsId => "wiped-keeps-id",
+            Bug::BootstrapsWhenAlone => "bootstraps-when-alone",
+            Bug::OneFullDiskStopsPuts => "one-full-disk-stops-puts",
         }
     }
 
@@ -58,6 +72,10 @@ impl Bug {
             Bug::GivesUpVerification => 87,
             Bug::ForgetsLostTail => 89,
             Bug::AdmitsStrangers => 90,
+            Bug::RepairsWithoutQuorum => 80,
+            Bug::WipedKeepsId => 62,
+            Bug::BootstrapsWhenAlone => 61,
+            Bug::OneFullDiskStopsPuts => 44,
         }
     }
 }
@@ -70,4 +88,9 @@ pub(crate) fn only<'a>(node: NodeId, voters: &'a [&'a EmptyNode]) -> &'a [&'a Em
 /// Implements [`Bug::ReplicaReadsLocally`]: returns whether the read skips the leader.
 pub(crate) fn seems_current<R: Send + 'static>(node: &ReplicaHandle<R>) -> bool {
     node.is_read_replica() && node.check_ready().is_ok() && node.status().leader.is_some()
+}
+
+/// Implements [`Bug::WipedKeepsId`].
+pub(crate) fn id_by_name(name: &str, views: &[&ClusterView]) -> Option<NodeId> {
+    views.iter().find_map(|view| Some(view.members.iter().find(|member| member.name == name)?.id))
 }

@@ -9,11 +9,11 @@ use balsa_raft_core::{Config, Incarnation, NodeId, SnapshotMeta};
 use balsa_raft_net::{Application, PeerAddress, PeerClient, Transport};
 
 use crate::config::{ClusterConfig, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig};
-use crate::credential::JoinCredential;
 use crate::directory::{DataDir, MEMBER, Owner};
 use crate::environment::BoxFuture;
 use crate::environment::Executor;
 use crate::error::{ConfigError, ForceError, StartError};
+use crate::joining::credential::JoinCredential;
 use crate::membership::{self, InitialMember};
 use crate::restore_guard::APPROVAL;
 use crate::runtime::NodeRuntime;

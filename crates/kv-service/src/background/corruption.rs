@@ -36,8 +36,8 @@ use balsa_raft_runtime::{NodeRuntime, OpenedNode, StartError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
+use crate::backend::{Backend, Inner};
 use crate::calls::{DataHash, HashRequest, PeerCaller};
-use crate::client::{Backend, Inner};
 use crate::error::Error;
 
 /// How long the other members may take to hash their data.

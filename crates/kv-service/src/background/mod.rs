@@ -2,7 +2,6 @@
 //! `NOSPACE` alarm. Each job writes through the node's own [`Backend`].
 
 pub(crate) mod corruption;
-pub(crate) mod space;
 
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use balsa_kv_statemachine::{CompactRequest, KvError, KvReader, MemberAttributes,
 use balsa_raft_core::{RoleName, Time};
 use tokio::time::Instant;
 
-use crate::client::Backend;
+use crate::backend::Backend;
 use crate::error::Error;
 
 /// The backoff between attempts to publish this member's name and URLs.

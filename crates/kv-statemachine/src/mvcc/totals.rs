@@ -6,7 +6,7 @@
 //!
 //! The storage engine cannot keep these totals, because it overwrites and deletes rows without
 //! reading them. The state machine has the old row at hand, so it keeps the totals, and commits
-//! them with the rows (docs/adr/0008-degraded-members.md).
+//! them with the rows (docs/adr/0031-quota.md).
 
 use balsa_raft_storage::{Keyspace, StateView, StorageError};
 use bytes::{Buf, BufMut, BytesMut};

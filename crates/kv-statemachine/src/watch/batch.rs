@@ -441,11 +441,11 @@ impl PendingEvent {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering;
 
     use super::*;
     use crate::mvcc::rows::Change;
     use crate::types::request::KeyRange;
+    use crate::watch::queue::State;
     use crate::watch::{WatchMemory, WatchRequest};
 
     fn watcher(number: u64, first: i64, request: WatchRequest) -> Arc<Watcher> {
@@ -455,8 +455,7 @@ mod tests {
             request,
             first,
             next: first.into(),
-            is_behind: false.into(),
-            is_removed: false.into(),
+            state: (State::UpToDate as u8).into(),
             queue: Arc::new(UpdateQueue::new(Arc::default(), WatchMemory::default())),
             _memory: Permit::default(),
         })
@@ -480,7 +479,7 @@ mod tests {
         let far_future = watcher(2, i64::MAX, request.clone());
         let filtered = watcher(3, 1, WatchRequest { no_put: true, ..request.clone() });
         let ended = watcher(4, 1, request);
-        ended.is_removed.store(true, Ordering::Relaxed);
+        ended.enter(&mut ended.queue.lock(), State::Removed);
         let mut index = WatcherIndex::default();
         for watcher in [&active, &future, &far_future, &filtered, &ended] {
             index.insert(watcher);

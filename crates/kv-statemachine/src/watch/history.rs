@@ -209,10 +209,10 @@ impl HistoryBatch {
         let returns = |watcher: &mut Arc<Watcher>| {
             watcher.next() > self.latest || quiet_through == Some(watcher.next() - 1)
         };
-        let mut joining: Vec<_> = backlog.watchers.extract_if(.., returns).collect();
+        let joining: Vec<_> = backlog.watchers.extract_if(.., returns).collect();
         if !joining.is_empty() {
             joining.iter().for_each(|watcher| backlog.index.remove(watcher));
-            hub.inbox().joining.append(&mut joining);
+            hub.rejoin(joining);
             hub.wake();
         }
         self.reader

@@ -22,7 +22,7 @@ use super::WatchConfig;
 use super::batch::{BatchPlan, WatcherIndex, deliver};
 use super::catch_up::CatchUp;
 use super::previous::PreviousValues;
-use super::queue::{UpdateQueue, WatchCounters, WatchCounts, Watcher, wake};
+use super::queue::{State, UpdateQueue, WatchCounters, WatchCounts, Watcher, wake};
 use super::recent::{Commit, KnownChange, RecentCommits};
 use crate::mvcc::rows::{Change, ChangeRow, changes};
 use crate::read::view::{KvView, LatestView};
@@ -164,8 +164,8 @@ impl WatchHub {
 
         for watcher in self.close_gap(view, through, joining) {
             watchers.insert(&watcher);
-            if watcher.is_behind.load(Ordering::Relaxed) {
-                watcher.set_behind(&mut watcher.queue.lock(), false);
+            if watcher.state().is_behind() {
+                watcher.enter(&mut watcher.queue.lock(), State::UpToDate);
             }
         }
 
@@ -187,12 +187,20 @@ impl WatchHub {
         let far_behind = std::mem::take(&mut self.inbox().far_behind);
         far_behind.into_iter().for_each(|watcher| catch_up.add(watcher));
 
-        let mut joining = catch_up.step(view, self.config());
+        let joining = catch_up.step(view, self.config());
         if !joining.is_empty() {
-            self.inbox().joining.append(&mut joining);
+            self.rejoin(joining);
             self.wake();
         }
         !catch_up.is_empty()
+    }
+
+    /// Takes back watchers that have nearly caught up. The caller must wake the hub.
+    pub(super) fn rejoin(&self, mut watchers: Vec<Arc<Watcher>>) {
+        for watcher in &watchers {
+            watcher.enter(&mut watcher.queue.lock(), State::Joining);
+        }
+        self.inbox().joining.append(&mut watchers);
     }
 
     /// Records that the up-to-date watchers have all changes up to `through`, and wakes the streams
@@ -254,7 +262,7 @@ impl WatchHub {
             return;
         }
         for watcher in &watchers {
-            watcher.set_behind(&mut watcher.queue.lock(), true);
+            watcher.enter(&mut watcher.queue.lock(), State::FarBehind);
         }
         self.inbox().far_behind.append(&mut watchers);
         self.wake_catch_up();

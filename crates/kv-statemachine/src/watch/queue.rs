@@ -2,7 +2,7 @@
 //! stream's queue of updates.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::Waker;
 
@@ -13,6 +13,24 @@ use super::{Event, WatchMemory, WatchRequest, WatchUpdate};
 
 /// A watcher's events are coalesced into updates of up to this many bytes.
 const UPDATE_BYTES: usize = 1 << 20;
+
+/// Who delivers a watcher's next events. The [module's overview](super) describes the states.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    UpToDate,
+    Joining,
+    FarBehind,
+    Slow,
+    /// The stream's owner has removed the watcher. This state is final.
+    Removed,
+}
+
+impl State {
+    /// Whether the watcher still needs changes that the hub has read.
+    pub(super) fn is_behind(self) -> bool {
+        matches!(self, State::Joining | State::FarBehind | State::Slow)
+    }
+}
 
 /// One watcher of a stream.
 pub(super) struct Watcher {
@@ -28,9 +46,8 @@ pub(super) struct Watcher {
     /// For an up-to-date watcher, this is updated only when the watcher receives an event, so it
     /// may lag behind the hub's revision.
     pub next: AtomicI64,
-    /// Whether the watcher is behind or joining. This changes only while the queue is locked.
-    pub is_behind: AtomicBool,
-    pub is_removed: AtomicBool,
+    /// The number of its [`State`]. This changes only while the queue is locked.
+    pub state: AtomicU8,
     /// The queue of its stream.
     pub queue: Arc<UpdateQueue>,
     pub _memory: Permit,
@@ -46,8 +63,14 @@ impl Watcher {
         self.next.fetch_max(next, Ordering::Relaxed);
     }
 
+    pub(crate) fn state(&self) -> State {
+        use State::{FarBehind, Joining, Removed, Slow, UpToDate};
+        [UpToDate, Joining, FarBehind, Slow, Removed]
+            [usize::from(self.state.load(Ordering::Relaxed))]
+    }
+
     pub(crate) fn has_ended(&self) -> bool {
-        self.is_removed.load(Ordering::Relaxed) || self.queue.is_closed()
+        self.state() == State::Removed || self.queue.is_closed()
     }
 
     /// Hands the watcher over to its stream's history reader, which resumes at revision `next`.
@@ -55,25 +78,31 @@ impl Watcher {
         self.advance(next);
         let mut queued = self.queue.lock();
         if !self.has_ended() {
-            self.set_behind(&mut queued, true);
+            self.enter(&mut queued, State::Slow);
             queued.unread.push(Arc::clone(self));
         }
         wake(queued);
     }
 
-    pub(crate) fn set_behind(&self, queued: &mut QueueState, is_behind: bool) {
-        let is_behind = is_behind && !self.has_ended();
-        let was_behind = self.is_behind.swap(is_behind, Ordering::Relaxed);
+    /// Changes the state, and the counts of the watchers that are behind.
+    pub(crate) fn enter(&self, queued: &mut QueueState, state: State) {
+        let old = self.state();
+        if old == State::Removed {
+            return;
+        }
+        self.state.store(state as u8, Ordering::Relaxed);
 
         // A closed queue has subtracted all its watchers from the counts.
-        if is_behind != was_behind && !self.queue.is_closed() {
-            let all = &self.queue.counts.behind;
-            queued.behind = queued.behind + u64::from(is_behind) - u64::from(was_behind);
-            if is_behind {
-                all.fetch_add(1, Ordering::Relaxed)
-            } else {
-                all.fetch_sub(1, Ordering::Relaxed)
-            };
+        if state.is_behind() == old.is_behind() || self.queue.is_closed() {
+            return;
+        }
+        let all = &self.queue.counts.behind;
+        if state.is_behind() {
+            queued.behind += 1;
+            all.fetch_add(1, Ordering::Relaxed);
+        } else {
+            queued.behind -= 1;
+            all.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }

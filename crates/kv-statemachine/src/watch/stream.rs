@@ -5,7 +5,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
@@ -16,7 +15,7 @@ use bytes::Bytes;
 
 use super::history::{Backlog, HistoryReader};
 use super::hub::WatchHub;
-use super::queue::{UpdateQueue, Watcher};
+use super::queue::{State, UpdateQueue, Watcher};
 use super::{WatchMemory, WatchRequest, WatchUpdate};
 use crate::types::error::KvError;
 use crate::types::request::KeyRange;
@@ -123,14 +122,15 @@ impl WatchStream {
             request,
             first,
             next: first.into(),
-            is_behind: false.into(),
-            is_removed: false.into(),
+            state: (State::UpToDate as u8).into(),
             queue: Arc::clone(&self.queue),
             _memory: memory,
         });
 
         let mut queued = self.queue.lock();
-        watcher.set_behind(&mut queued, first <= latest);
+        if first <= latest {
+            watcher.enter(&mut queued, State::Joining);
+        }
         if first < compact_revision {
             let update = WatchUpdate::Compacted { watcher: id, compact_revision };
             self.queue.push(&mut queued, Some(&watcher), update);
@@ -165,10 +165,7 @@ impl WatchStream {
     pub fn remove(&mut self, id: i64) -> bool {
         let Some(WatcherEntry { watcher, .. }) = self.watchers.remove(&id) else { return false };
         self.first_progress.remove(&(first_progress(&watcher), id));
-        let mut queued = self.queue.lock();
-        watcher.is_removed.store(true, Ordering::Relaxed);
-        watcher.set_behind(&mut queued, false);
-        drop(queued);
+        watcher.enter(&mut self.queue.lock(), State::Removed);
         self.hub.forget(1, Box::new(std::iter::once(watcher)));
         true
     }
@@ -192,7 +189,7 @@ impl WatchStream {
             }
             let mut queued = self.queue.lock();
 
-            let is_behind = watcher.is_behind.load(Ordering::Relaxed);
+            let is_behind = watcher.state().is_behind();
             planted!(ProgressBeforeEvents, let is_behind = false);
 
             // Never report a revision below the watcher's own position. A client resumes after the

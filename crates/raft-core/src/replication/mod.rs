@@ -11,133 +11,25 @@
 //! - A replica gets an entry only after the entry is committed. It therefore does not compete with
 //!   the voters for bandwidth before the commit, and needs no second message with the commit index.
 //! - A replica acknowledges many appends at once.
-//! - Replicas that are catching up take turns reading from the leader's disk. Other members never
-//!   wait for a turn.
+//! - Replicas that are catching up take turns; see `turns.rs`.
 
+mod progress;
 mod receive;
+mod retention;
+mod turns;
 
-use std::collections::VecDeque;
-use std::time::Duration;
-
-use crate::config::Limits;
 use crate::effect::{Effect, Effects, IgnoreReason};
 use crate::entry::Entry;
 use crate::event::Delivery;
 use crate::history::PeerHistory;
 use crate::invariant::invariant;
-use crate::leader::Leader;
-use crate::leadership::Standing;
 use crate::message::{Body, Round, StateStatus};
 use crate::raft::Raft;
 use crate::repair::PeerRepair;
 use crate::role::Role;
-use crate::status::PeerState;
-use crate::types::{Index, LogId, NodeId, Time, TransferId};
+use crate::types::{Index, LogId, NodeId, TransferId};
 
-/// The replication progress of one peer: the paper's `matchIndex` and `nextIndex`.
-///
-/// ```text
-///   log     ═══════════════════════════════════
-///           acknowledged        │ sent │ to be sent
-///                           matched  next
-/// ```
-///
-/// Invariant: `matched < next`. `matched` never decreases within a term: acknowledged entries are
-/// durable, and the leader replaces none of its own entries.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Progress {
-    pub(crate) matched: Index,
-    pub(crate) next: Index,
-    pub(crate) mode: SendMode,
-    /// When the peer last responded in this term.
-    pub(crate) contact: Time,
-    /// The health of the peer's state machine, from its last heartbeat response; `None` if unknown
-    /// or stale.
-    pub(crate) state_status: Option<StateStatus>,
-    /// The applied index in the peer's last heartbeat response.
-    pub(crate) applied: Index,
-    /// The newest heartbeat round that the peer has acknowledged.
-    pub(crate) confirmed: Round,
-    /// The last commit index that was sent to the peer.
-    sent_commit: Index,
-    /// The in-flight fetch from disk for this peer.
-    pub(crate) fetch: Option<PendingFetch>,
-    /// Whether the peer is catching up: it was sent a snapshot, possibly by an earlier leader, and
-    /// still needs the entries that follow the snapshot. The leader does not purge those entries.
-    is_catching_up: bool,
-    /// When the leader last checked for a lost message.
-    pub(crate) checked_at: Time,
-    /// Set if the peer was removed from the cluster.
-    pub(crate) removal: Option<Removal>,
-    pub(crate) standing: Standing,
-    pub(crate) repair: PeerRepair,
-    pub(crate) is_read_replica: bool,
-    pub(crate) history: PeerHistory,
-    /// The logical time (`Raft::counter`) at which this read replica last got a snapshot or entries
-    /// from disk. The replica that has waited longest is served first. Always 0 for other peers.
-    last_turn: u64,
-}
-
-/// What the leader sends to a peer.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum SendMode {
-    /// Searches for the last matching entry, one append at a time.
-    Probe {
-        /// Whether the leader is waiting for the peer to respond to an append. It sends no entries
-        /// in the meantime.
-        waiting: bool,
-    },
-    /// Pipelines appends, without waiting for responses.
-    Replicate(InflightWindow),
-    /// Sends a snapshot and nothing else.
-    Snapshot {
-        id: TransferId,
-        /// The snapshot covers at least this index.
-        index: Index,
-        /// When the peer finished receiving the snapshot.
-        delivered_at: Option<Time>,
-        /// Whether an earlier snapshot has failed to bring the peer up to date.
-        is_retry: bool,
-    },
-}
-
-/// An in-flight fetch of entries from disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct PendingFetch {
-    pub(crate) id: u64,
-    pub(crate) first: Index,
-}
-
-/// The state of a removed peer. The leader keeps sending messages until the peer has learned that
-/// its removal is committed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Removal {
-    /// The index of the entry that removed the peer.
-    pub(crate) index: Index,
-    /// The first heartbeat round that told the peer that this entry is committed.
-    pub(crate) informed_in_round: Option<Round>,
-    pub(crate) deadline: Time,
-}
-
-/// A peer that has been silent for this many election timeouts is considered away, and the log is
-/// no longer retained for it. The limit is long enough for a restart.
-const AWAY_TIMEOUTS: u32 = 30;
-
-/// How long the leader retains log entries for a silent peer, if that peer has acknowledged entries
-/// in this term. All other peers, and all read replicas, get the shorter [`AWAY_TIMEOUTS`].
-///
-/// The timeout is long because a peer may restart while it is installing a snapshot. It then stays
-/// silent until it has finished the installation.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(15 * 60);
-
-/// Limits the load that read replicas put on the leader's disk. A replica gets no snapshot while
-/// this many snapshots are being sent, and no entries from disk while this many fetches are in
-/// flight.
-const MAX_TURNS: usize = 2;
-
-/// The maximum time for which the leader keeps sending messages to a removed peer (docs/rules.md,
-/// rule 8).
-const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) use progress::{PendingFetch, Progress, SendMode};
 
 impl Raft {
     /// Sends each peer what it needs, within the limits. Appends do not wait for the leader's disk,
@@ -177,34 +69,6 @@ impl Raft {
                     return;
                 }
             }
-        }
-    }
-
-    /// Whether the leader may perform `action` for a read replica now. At most [`MAX_TURNS`]
-    /// snapshot transfers, and as many reads from disk, may be in progress.
-    ///
-    /// Snapshot transfers to unresponsive peers are not counted, so that a paused peer does not
-    /// block the replicas.
-    pub(crate) fn has_turn(
-        &self,
-        leader: &Leader,
-        replica: &Progress,
-        action: &SendAction,
-    ) -> bool {
-        let responds =
-            |peer: &Progress| self.now < peer.contact.after(self.config.election_timeout);
-        let gets_snapshot = |peer: &&Progress| {
-            let is_catching_up = matches!(peer.mode, SendMode::Snapshot { delivered_at: None, .. });
-            (is_catching_up || peer.repair.transfer.is_some()) && responds(peer)
-        };
-
-        let peers = leader.peers.values();
-        match action {
-            SendAction::Snapshot => {
-                responds(replica) && peers.filter(gets_snapshot).count() < MAX_TURNS
-            }
-            SendAction::Fetch(_) => peers.filter(|peer| peer.fetch.is_some()).count() < MAX_TURNS,
-            SendAction::Nothing | SendAction::Entries(_) | SendAction::Empty => true,
         }
     }
 
@@ -662,115 +526,6 @@ impl Raft {
     }
 }
 
-/// Log retention for members that are catching up from a snapshot.
-///
-/// A member that installs a snapshot needs the entries after that snapshot. During the
-/// installation, clients keep writing, and the other nodes take newer snapshots. If they purged
-/// their logs up to the newer snapshots, the member would need one snapshot after another. The
-/// leader therefore retains the entries until the member has them:
-///
-/// ```text
-///   log        ────────────────────────────────────────────────▶ last
-///   snapshots       │ being installed by n3      │ newest
-///   kept             ├───────────────────────────────────────▶
-/// ```
-///
-/// Heartbeats carry the first index that is needed. Followers retain the same entries, since any of
-/// them may be the next leader. Retention has three limits:
-///
-/// - At most [`Limits::catch_up_bytes`](crate::Limits::catch_up_bytes) are retained.
-/// - Nothing is retained for a member that has been silent for a long time.
-/// - For a read replica, only the leader retains entries, and only while it can spare the disk
-///   space.
-///
-/// A member has caught up once it lags by no more than
-/// [`Limits::trailing_bytes`](crate::Limits::trailing_bytes), the tail of the log that a purge
-/// leaves anyway. Having the newest snapshot is not enough, because the log may be purged again
-/// before the member has received the entries after that snapshot.
-impl Raft {
-    /// The lowest index that must stay in the log for members that are catching up. A follower
-    /// learns this index from the leader's heartbeats.
-    pub(crate) fn keep_log_from(&self) -> Option<Index> {
-        match self.role {
-            Role::Leader(_) => self.catching_up().map(|(_, needed)| needed).min(),
-            _ => self.snapshots.keep_log_from,
-        }
-    }
-
-    /// Lets a new leader continue to retain entries for a member that is catching up. The previous
-    /// leader's heartbeats said whether there is such a member, but not which one. So if there is
-    /// one, all peers are marked as catching up at first.
-    pub(crate) fn assume_catching_up(&mut self) {
-        let was_any_catching_up = self.snapshots.keep_log_from.is_some();
-        if let Role::Leader(leader) = &mut self.role {
-            leader.peers.values_mut().for_each(|peer| peer.is_catching_up = was_any_catching_up);
-        }
-    }
-
-    /// Stops retaining log entries for read replicas that are catching up. Retention resumes for a
-    /// replica when it is sent another snapshot.
-    pub(crate) fn on_no_space_for_replicas(&mut self, fx: &mut Effects) {
-        let Role::Leader(leader) = &mut self.role else { return };
-        for replica in leader.peers.values_mut().filter(|peer| peer.is_read_replica) {
-            replica.is_catching_up = false;
-        }
-        self.purge_kept_entries(fx);
-    }
-
-    /// Stops retaining entries for a peer if its `applied` index shows that it has caught up.
-    pub(crate) fn note_caught_up(&mut self, from: NodeId, applied: Index) {
-        let summary = self.log.summary();
-        let tail = self.config.limits.trailing_bytes;
-        if let Role::Leader(leader) = &mut self.role
-            && let Some(peer) = leader.peers.get_mut(&from)
-            && peer.is_catching_up
-        {
-            peer.is_catching_up = applied < summary.before_last_bytes(tail);
-        }
-    }
-
-    /// Reports the members that will need another snapshot when the log is purged up to `end`.
-    pub(crate) fn report_needed_snapshots(&self, end: Index, fx: &mut Effects) {
-        let Role::Leader(leader) = &self.role else { return };
-        // While the leader probes, the last matching entry is not known.
-        let is_match_known = |id: &NodeId| !matches!(leader.peers[id].mode, SendMode::Probe { .. });
-        let losing = self.catching_up().filter(|(id, needed)| *needed <= end && is_match_known(id));
-        losing.for_each(|(id, _)| fx.push(Effect::NeedsAnotherSnapshot(id)));
-    }
-
-    /// The members that are catching up, each with the first entry that it may need. Members that
-    /// have been silent for too long are left out.
-    fn catching_up(&self) -> impl Iterator<Item = (NodeId, Index)> {
-        let retains = self.config.limits.catch_up_bytes > 0;
-        planted!(KeepsNothingForSnapshots, let retains = false);
-
-        let peers = match &self.role {
-            Role::Leader(leader) if retains => Some(&leader.peers),
-            _ => None,
-        };
-
-        let away = self.config.election_timeout * AWAY_TIMEOUTS;
-        let is_not_away = move |peer: &Progress| {
-            // A new leader retains the log for all peers. A peer that has not acknowledged anything
-            // to this leader may have been down for days, so it gets the shorter timeout.
-            let has_responded = peer.matched > Index::ZERO;
-            let timeout = if has_responded && !peer.is_read_replica {
-                away.max(INSTALL_TIMEOUT)
-            } else {
-                away
-            };
-            peer.removal.is_none() && peer.contact.after(timeout) > self.now
-        };
-
-        let first = self.log.summary().first_index();
-        let catching_up = peers
-            .into_iter()
-            .flatten()
-            .filter(move |(_, peer)| peer.is_catching_up && is_not_away(peer));
-        catching_up.filter_map(move |(id, peer)| Some((*id, peer.needs_from(first)?)))
-    }
-}
-
 /// What a peer needs next.
 pub(crate) enum SendAction {
     /// Nothing for now: the in-flight window is full, a response is pending, or the peer is up to
@@ -784,159 +539,6 @@ pub(crate) enum SendAction {
     Snapshot,
     /// An empty append, to find the match index or to send the commit index.
     Empty,
-}
-
-impl Progress {
-    /// The progress of a new peer, whose log is still unknown. The peer's silence is measured from
-    /// `now`, as if the peer had just responded.
-    pub(crate) fn new(next: Index, now: Time, is_read_replica: bool) -> Progress {
-        Progress {
-            matched: Index::ZERO,
-            next,
-            mode: SendMode::Probe { waiting: false },
-            contact: now,
-            state_status: None,
-            applied: Index::ZERO,
-            confirmed: Round(0),
-            sent_commit: Index::ZERO,
-            fetch: None,
-            is_catching_up: false,
-            checked_at: now,
-            removal: None,
-            standing: Standing::default(),
-            repair: PeerRepair::default(),
-            is_read_replica,
-            history: if is_read_replica { PeerHistory::Unchecked } else { PeerHistory::Same },
-            last_turn: 0,
-        }
-    }
-
-    /// Handles an acknowledgement up to `matched`. Once the match index is known, appends can be
-    /// pipelined ([`SendMode::Replicate`]).
-    fn acknowledge(&mut self, matched: Index) {
-        self.matched = self.matched.max(matched);
-        self.next = self.next.max(self.matched.next());
-        match &mut self.mode {
-            SendMode::Replicate(inflight) => inflight.free(self.matched),
-            SendMode::Probe { .. } => self.replicate(),
-            SendMode::Snapshot { index, .. } => {
-                if self.matched >= *index {
-                    self.replicate();
-                }
-            }
-        }
-    }
-
-    fn take_turn(&mut self, number: u64) {
-        if self.is_read_replica {
-            self.last_turn = number;
-        }
-    }
-
-    /// Switches to pipelined appends, beginning with the entry that follows the match index.
-    fn replicate(&mut self) {
-        self.mode = SendMode::Replicate(InflightWindow::default());
-        self.next = self.matched.next();
-        self.fetch = None;
-    }
-
-    /// Starts probing for the last matching entry at `next`, and forgets the in-flight appends. If
-    /// `waiting` is set, no entries are sent until the peer responds.
-    fn probe(&mut self, next: Index, waiting: bool) {
-        self.mode = SendMode::Probe { waiting };
-        self.next = next.max(self.matched.next());
-        self.fetch = None;
-    }
-
-    /// Whether the peer would accept a leadership transfer.
-    pub(crate) fn can_lead(&self) -> bool {
-        self.state_status < Some(StateStatus::StateHangs)
-    }
-
-    /// Whether the peer can install a snapshot now. During an installation it would discard a
-    /// second snapshot.
-    fn can_install(&self) -> bool {
-        self.state_status.is_some_and(|state_status| state_status != StateStatus::StateHangs)
-    }
-
-    /// See [`PeerStatus::is_stalled`](crate::PeerStatus::is_stalled).
-    pub(crate) fn is_stalled(&self) -> bool {
-        match self.mode {
-            SendMode::Probe { .. } => self.state_status.is_some(),
-            SendMode::Replicate(_) => self.matched == Index::ZERO,
-            SendMode::Snapshot { is_retry, .. } => is_retry,
-        }
-    }
-
-    /// Whether the peer needs a snapshot, given that the leader's log begins at `first`.
-    pub(crate) fn needs_snapshot(&self, first: Index) -> bool {
-        self.next < first || matches!(self.mode, SendMode::Snapshot { .. })
-    }
-
-    /// The first entry that the leader must keep for this peer, given that the leader's log begins
-    /// at `first`. Returns `None` if an entry that the peer needs is already purged.
-    fn needs_from(&self, first: Index) -> Option<Index> {
-        let has = match self.mode {
-            SendMode::Snapshot { index, .. } => index.max(self.matched),
-            // The peer may have more than it has acknowledged to this leader.
-            _ if self.next >= first => self.matched.max(first.prev()),
-            SendMode::Probe { .. } | SendMode::Replicate(_) => self.matched,
-        };
-        Some(has.next()).filter(|needed| *needed >= first)
-    }
-
-    pub(crate) fn begin_removal(&mut self, index: Index, now: Time) {
-        self.removal.get_or_insert(Removal {
-            index,
-            informed_in_round: None,
-            deadline: now.after(REMOVAL_TIMEOUT),
-        });
-    }
-
-    pub(crate) fn state(&self) -> PeerState {
-        match self.mode {
-            SendMode::Probe { .. } => PeerState::Probe,
-            SendMode::Replicate(_) => PeerState::Replicate,
-            SendMode::Snapshot { .. } => PeerState::Snapshot,
-        }
-    }
-}
-
-/// The window of in-flight appends to one follower, oldest first, with the last index and size of
-/// each.
-///
-/// An append counts towards the byte limit until the follower has synced it, but towards the
-/// message limit only until the follower has received it. A follower with a slow disk therefore
-/// keeps receiving small entries, and can apply them for its own clients without waiting for that
-/// disk.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct InflightWindow {
-    appends: VecDeque<(Index, u64)>,
-    pub(crate) bytes: u64,
-    /// The peer has reported that it has the entries up to here, synced or not.
-    pub(crate) received: Index,
-}
-
-impl InflightWindow {
-    pub(crate) fn push(&mut self, last: Index, bytes: u64) {
-        self.appends.push_back((last, bytes));
-        self.bytes += bytes;
-    }
-
-    /// Removes the acknowledged appends, up to `matched`.
-    fn free(&mut self, matched: Index) {
-        while let Some((_, bytes)) = self.appends.front().filter(|(last, _)| *last <= matched) {
-            self.bytes -= bytes;
-            self.appends.pop_front();
-        }
-    }
-
-    /// Whether the leader must wait for a response. One append is always allowed, however large.
-    fn is_full(&self, limits: &Limits) -> bool {
-        let received = self.appends.partition_point(|(last, _)| *last <= self.received);
-        let in_transit = self.appends.len() - received;
-        in_transit as u64 >= limits.inflight_messages || self.bytes >= limits.inflight_bytes
-    }
 }
 
 #[cfg(test)]
@@ -970,7 +572,8 @@ mod tests {
         let committed = Index(2);
         let snapshot = Index(2);
         let saved = PersistentState { hard_state, log, applied, committed, snapshot };
-        Raft::restore(Config::new(NodeId(1), Incarnation(1)), saved, Time(0)).expect("restore core")
+        Raft::restore(Config::new(NodeId(1), Incarnation(1)), saved, crate::Time(0))
+            .expect("restore core")
     }
 
     #[test]

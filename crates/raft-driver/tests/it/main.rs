@@ -1,10 +1,8 @@
 //! Tests of the driver: each worker alone, and all workers of one node together.
 
 mod apply_worker;
-mod disk_pressure;
 mod fetch_worker;
 mod install;
-mod join;
 mod log_worker;
 mod new_cluster;
 mod raft_worker;

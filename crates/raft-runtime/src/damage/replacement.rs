@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::joining::GONE_TIMEOUTS;
 use balsa_raft_core::{Index, NodeId, StopReason};
-use balsa_raft_driver::join::GONE_TIMEOUTS;
 use balsa_raft_net::{
     ClusterView, JoinRequest, JoinResponse, JoinStatus, Lineage, NodeReport, PeerAddress,
     ReplicaProgress,
@@ -34,11 +34,12 @@ use super::{
     DamageMonitor, Part, REPAIRED, has_returned, last_repair, record_repair, unix_time,
     unless_damaged,
 };
-use crate::credential::{Applicant, Clearance};
 use crate::directory::{DIVERGED, DataDir, LOG, MEMBER, SET_ASIDE, STATE, read_value};
 use crate::environment::{BoxFuture, Executor};
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
+use crate::joining::credential::{Applicant, Clearance};
+use crate::joining::survey::{Survey, poll_interval};
 use crate::membership::{self, short_hash};
 use crate::offline::Rescue;
 use crate::replica::{Admission, ReplicaHandle};
@@ -48,7 +49,6 @@ use crate::set_aside::{
 };
 use crate::settings::Settings;
 use crate::space::DiskReserve;
-use crate::start::{Survey, poll_interval};
 
 /// The result of [`Settings::replace_member`]. If a replacement was attempted and failed, the
 /// reason is in the node's log.

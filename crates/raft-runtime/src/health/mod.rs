@@ -11,7 +11,7 @@
 //! ```
 //!
 //! The monitor only collects and publishes. The decisions are in [`diagnosis`], [`stall`],
-//! [`incarnations`] and [`balsa_raft_driver::disk_pressure`].
+//! [`incarnations`] and [`crate::space::pressure`].
 //!
 //! Health reports are sent on the same connection as Raft's heartbeats, and the receiver echoes
 //! each report's timestamp in its own next report. The measured round trip therefore takes the same
@@ -30,9 +30,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::space::pressure::find_disk_pressure;
 use balsa_panics::lock;
 use balsa_raft_core::{Incarnation, NodeId, Raft, Random, Status};
-use balsa_raft_driver::disk_pressure::find_disk_pressure;
 use balsa_raft_net::{DiskPressure, EventSink, Frame, FrameBody, HealthReport, TransportEvent};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};

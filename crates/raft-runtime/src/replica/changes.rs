@@ -17,11 +17,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
+use crate::joining::{self, Decision};
 use balsa_panics::lock;
 use balsa_raft_core::{
     Change, InvalidChange, LeaveMode, NodeId, Rejection, RoleName, Status, Step,
 };
-use balsa_raft_driver::join::{self, Decision};
 use balsa_raft_driver::request::{RejectReason, RequestError};
 use balsa_raft_net::async_trait::async_trait;
 use balsa_raft_net::{
@@ -33,7 +33,7 @@ use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::handle::{DISK_POLL, MemberRecords, RETRY_BACKOFF, ReplicaHandle};
-use crate::credential::Clearance;
+use crate::joining::credential::Clearance;
 use crate::membership::rules::{self, Cluster};
 use crate::membership::{self, ChangePolicy, InitialMember, peers};
 use crate::workers::CallError;
@@ -228,7 +228,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
             let max_learners = self.admission.policy.max_learners;
             let recorded = membership::members(&status.membership).remove(&request.member);
             let is_unnamed = recorded.is_some_and(|member| member.name.is_empty());
-            let cluster = join::LeaderView {
+            let cluster = joining::LeaderView {
                 status: &status,
                 token: &self.admission.token,
                 members: &members,
@@ -236,7 +236,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
                 max_learners,
                 reports: &self.health.check().reports,
             };
-            let steps = match join::decide(&request, membership::encode(&own), cluster) {
+            let steps = match joining::decide(&request, membership::encode(&own), cluster) {
                 Decision::Respond(status) => return status,
                 Decision::Change(steps) => steps,
             };
@@ -288,7 +288,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     fn clearance(&self, request: &JoinRequest) -> Clearance {
         let membership = self.workers.status().membership;
         match self.admission.records.members(&membership) {
-            Ok(members) if join::is_stranger(request, &membership, &members) => {
+            Ok(members) if joining::is_stranger(request, &membership, &members) => {
                 self.admission.clearance(request.member, request.proof.as_deref().unwrap_or(&[]))
             }
             Ok(_) => Clearance::Granted,

@@ -6,8 +6,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::space::pressure::spare_bytes_of_majority;
 use balsa_raft_core::{Membership, NodeId, Status};
-use balsa_raft_driver::disk_pressure::spare_bytes_of_majority;
 use balsa_raft_net::{
     DiskPressure, HUNG_AFTER, HandshakeResponse, Lineage, MemberStatus, PeerClient,
 };
@@ -16,10 +16,10 @@ use bytes::Bytes;
 use tokio::time::Instant;
 
 use super::{Admission, FormatVersions, Links, NodeObserver, Readiness};
-use crate::credential::Clearance;
 use crate::damage::Part;
 use crate::environment::{Executor, watch};
 use crate::health::{ClusterHealth, Diagnosis, HealthMonitor};
+use crate::joining::credential::Clearance;
 use crate::space::SpaceReport;
 use crate::start::LostTail;
 use crate::telemetry::{MemberSpan, Registry};

@@ -10,8 +10,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::joining::GONE_TIMEOUTS;
 use balsa_raft_core::{NodeId, Status, Step};
-use balsa_raft_driver::join::GONE_TIMEOUTS;
 
 use super::ReplicaHandle;
 

@@ -1,4 +1,4 @@
-//! Keeps a node's disk from filling up (docs/adr/0008-degraded-members.md).
+//! Keeps a node's disk from filling up (docs/adr/0030-disk-space.md).
 //!
 //! A node fails when it cannot write its log, so the cluster must reject writes before a majority
 //! of the disks is full. A node has enough room as long as its free space covers two amounts:
@@ -34,6 +34,7 @@
 //! reserves.
 
 mod disk;
+pub mod pressure;
 mod snapshots;
 
 use std::sync::{Arc, Mutex};

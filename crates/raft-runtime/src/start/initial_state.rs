@@ -26,11 +26,11 @@ use balsa_raft_core::{Membership, NodeId, SnapshotMeta};
 use balsa_raft_net::Caller;
 use balsa_raft_storage::SnapshotStore;
 
-use super::survey::{WaitLog, poll_interval};
 use crate::directory::{DataDir, Origin, Owner, Restore};
 use crate::environment::BoxFuture;
 use crate::error::{NodeError, StartError};
 use crate::identity::ClusterRecord;
+use crate::joining::survey::{WaitLog, poll_interval};
 use crate::membership::restored_cluster_id;
 use crate::replica::ReplicaHandle;
 use crate::restore_guard::{MarkerKey, RestoreGuard};

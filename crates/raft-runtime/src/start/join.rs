@@ -1,5 +1,5 @@
 //! The I/O for [`join`](crate::config::ClusterConfig::join) and
-//! [`relocate`](crate::config::ClusterConfig::relocate). The decisions are in [`balsa_raft_driver::join`].
+//! [`relocate`](crate::config::ClusterConfig::relocate). The decisions are in [`crate::joining`].
 //!
 //! ```text
 //!   find_owner          empty directory: probe the given addresses until there is a cluster
@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use balsa_raft_core::{Index, Membership, NodeId, RoleName, SnapshotMeta, StopReason, Time};
-use balsa_raft_driver::join::{
+use crate::joining::{
     AddressError, Discovery, JoinAction, Joiner, ReplicaView, VotersFate, find_cluster,
     find_voters_fate,
 };
+use balsa_raft_core::{Index, Membership, NodeId, RoleName, SnapshotMeta, StopReason, Time};
 use balsa_raft_net::{
     ClusterView, EmptyNode, Epoch, HandshakeError, JoinRequest, JoinResponse, JoinStatus,
     MemberStatus, NodeReport, PeerAddress, PeerError, ReplicaProgress, Target, member_label,
@@ -30,13 +30,13 @@ use super::open::Member;
 use super::port::PeerPort;
 use super::rejoin::Instance;
 use super::sole_voter::is_sole_voter;
-use super::survey::{Callers, Survey, WaitLog, may_share_join_url, poll_interval};
-use crate::credential::Applicant;
 use crate::damage::{delete_replaced_member, has_replaced_member};
 use crate::directory::{Owner, SET_ASIDE};
 use crate::environment::Executor;
 use crate::error::{AdmissionError, JoinError, NodeError, StartError};
 use crate::identity::{ClusterRecord, announce_id, dismissal};
+use crate::joining::credential::Applicant;
+use crate::joining::survey::{Callers, Survey, WaitLog, may_share_join_url, poll_interval};
 use crate::membership::{self, InitialMember};
 use crate::replica::ReplicaHandle;
 use crate::runtime::NodeRuntime;

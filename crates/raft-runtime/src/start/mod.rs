@@ -27,7 +27,6 @@ mod rejoin;
 mod run;
 mod sole_voter;
 mod state;
-mod survey;
 
 use std::fmt;
 use std::sync::{Arc, Weak};
@@ -52,7 +51,6 @@ pub use lost_tail::LostTail;
 pub(crate) use open::open;
 use port::PeerPort;
 pub use run::{RecoveredNode, StartReport, StateAccess};
-pub(crate) use survey::{Survey, poll_interval};
 
 /// A node whose log and snapshots are open. Its state is not open yet.
 pub struct OpenedNode {

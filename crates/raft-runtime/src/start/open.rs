@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
+use crate::joining::GONE_TIMEOUTS;
 use balsa_raft_core::{Incarnation, Index, NodeId, StopReason};
-use balsa_raft_driver::join::GONE_TIMEOUTS;
 use balsa_raft_net::{Epoch, Identity, NodeReport, Peer};
 use balsa_raft_storage::{DirectoryId, LogStore, RecoveredLog};
 

@@ -15,11 +15,11 @@ use balsa_raft_net::NodeReport;
 use balsa_raft_storage::StorageError;
 
 use super::decision::{Deployment, Verdict};
-use super::survey::{Survey, WaitLog, poll_interval};
 use crate::damage::unless_damaged;
 use crate::directory::DataDir;
 use crate::environment::Executor;
 use crate::error::StartError;
+use crate::joining::survey::{Survey, WaitLog, poll_interval};
 use crate::settings::Settings;
 
 /// A file in `member` that holds the last instance id under which the node was a member.

@@ -14,18 +14,18 @@
 
 use std::sync::Arc;
 
+use crate::joining::{Conflict, find_conflict};
 use balsa_raft_core::{Index, Membership, NodeId, StopReason};
-use balsa_raft_driver::join::{Conflict, find_conflict};
 use balsa_raft_net::{ClusterView, NodeReport, PeerClient};
 
 use super::decision::Verdict;
 use super::open::Member;
 use super::port::PeerPort;
-use super::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
 use crate::directory::DataDir;
 use crate::environment::Executor;
 use crate::error::{AdmissionError, NodeError, Rival, StartError};
 use crate::identity::ClusterRecord;
+use crate::joining::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
 use crate::membership;
 use crate::replica::ReplicaHandle;
 use crate::settings::{SettingNames, Settings};

@@ -2,7 +2,9 @@
 //! get a correct response.
 
 mod calls;
+mod disk_pressure;
 mod endings;
+mod join;
 mod offline;
 mod raft_runs;
 mod stop;

@@ -618,7 +618,7 @@ impl StateStore for RocksState {
         };
 
         // A snapshot from the leader has to fit beside the state. Room for it is kept only as far
-        // as the state consists of large rows (docs/adr/0008-degraded-members.md).
+        // as the state consists of large rows (docs/adr/0030-disk-space.md).
         let appended = database.family_names().filter(|name| self.setup.is_appended(name));
         let size = |name| database.property(name, "rocksdb.live-sst-files-size").unwrap_or(0);
         let copy_bytes = appended.map(size).sum::<u64>().min(self.setup.max_copy_bytes());

@@ -40,7 +40,7 @@ fn the_timeouts_of_clients_suit_those_of_the_server() {
     let client = number_after("crates/client/src/grpc/config.rs", "request_timeout: Duration::");
     assert!(client > request);
 
-    let reader = constant("crates/kv-service/src/client/backup.rs", "READER_TIMEOUT");
+    let reader = constant("crates/kv-service/src/backend/backup.rs", "READER_TIMEOUT");
     assert!(constant("crates/backup/src/record/snapshots.rs", "SEGMENTS_TIMEOUT") < reader);
 
     let status = constant("crates/etcd-api/src/service/monitor.rs", "STATUS_TIMEOUT");
@@ -55,7 +55,8 @@ fn supervisors_know_how_the_server_stops() {
     let server = |name| constant("crates/node/src/bin/balsa/serve.rs", name);
     assert!(number_after("deploy/compose.yaml", "stop_grace_period:") > server("STOP_TIMEOUT"));
 
-    let codes = [server("EXIT_USAGE"), server("EXIT_NEEDS_OPERATOR")];
+    let code = |name| constant("crates/node/src/bin/balsa/exit.rs", name);
+    let codes = [code("EXIT_USAGE"), code("EXIT_NEEDS_OPERATOR")];
     let line = format!("RestartPreventExitStatus={} {}\n", codes[0], codes[1]);
     assert!(repository::read("deploy/systemd/balsa.service").text.contains(&line));
 }

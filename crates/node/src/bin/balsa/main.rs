@@ -15,6 +15,7 @@ mod approve_restore;
 mod dev;
 mod discovery;
 mod etcdutl;
+mod exit;
 mod flags;
 mod help;
 mod ignored;
@@ -27,6 +28,8 @@ mod panic_injection;
 mod pid_file;
 mod restore;
 mod serve;
+mod signals;
+mod systemd;
 mod upload;
 mod wal_dir;
 
@@ -36,9 +39,9 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use balsa_panics::Scope;
+use exit::{EXIT_FAILURE, EXIT_USAGE};
 use flags::{DevConfig, FlagError, Invocation};
 use restore::RestoreOptions;
-use serve::{EXIT_FAILURE, EXIT_USAGE};
 
 #[cfg(all(feature = "rocksdb", not(feature = "jemalloc")))]
 compile_error!(

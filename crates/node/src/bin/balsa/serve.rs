@@ -4,49 +4,34 @@
 //! replica must join again. The program then calls `exec` on itself. That discards all state of the
 //! old node, keeps the process id, and needs no supervisor.
 
-use std::future::pending;
-use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{env, io};
 
 use balsa_node::api::{Listener, Listeners, Metrics, ServeError, Server, StartupProbes};
-use balsa_node::config::{ClusterConfig, Encryption, ListenAddress, PortSharing, Tls, TlsError};
-use balsa_node::replica::{self, DataDir, NodeError, ReplacementOutcome, Restart};
+use balsa_node::config::{Encryption, ListenAddress, PortSharing, Tls, TlsError};
+use balsa_node::replica::{DataDir, ReplacementOutcome, Restart};
 use balsa_node::{Client, Node, NodeStartError};
-use balsa_raft_core::StopReason;
-use balsa_raft_driver::FatalError;
 use tokio::runtime::Handle;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
+use crate::exit::{EXIT_FAILURE, REMEDY, RunError, exit_code};
 use crate::flags::{FLAGS, Settings, Sockets};
 use crate::pid_file::PidFile;
+use crate::signals::StopRequests;
+use crate::systemd::notify_systemd;
 use crate::{discovery, help, ignored, log, wal_dir};
 
 /// The log message when the node serves reads and writes.
 pub(crate) const READY: &str = "ready to serve client requests";
-/// The exit code if the node fails to start, or stops unexpectedly.
-pub(crate) const EXIT_FAILURE: u8 = 1;
-/// The exit code for invalid flags. systemd does not restart the node after it.
-pub(crate) const EXIT_USAGE: u8 = 2;
-/// The exit code after a disk failure: `EX_IOERR`.
-const EXIT_DISK: u8 = 74;
-/// The exit code if the node must not be restarted before an operator has acted: `EX_CONFIG`.
-const EXIT_NEEDS_OPERATOR: u8 = 78;
 /// The shutdown timeout. A longer shutdown means that a disk is hanging.
 pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to retry the data directory's lock while waiting for another process to exit.
 const LOCK_POLL: Duration = Duration::from_millis(20);
-/// A signal that arrives within this time after the first request to stop is ignored as a
-/// duplicate. A later signal makes the process exit immediately.
-const SAME_REQUEST: Duration = Duration::from_secs(1);
-/// The reason that is logged when the node stops because its standard input has closed.
-const STDIN_ENDED: &str = "standard input ended";
 /// How often a node that is not ready reports its status to systemd.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// `OPEN_MAX` of macOS. It is used if the hard limit on open files is unlimited, because macOS
@@ -54,86 +39,6 @@ const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 const MACOS_OPEN_FILES: u64 = 10_240;
 /// The listen backlog.
 const BACKLOG: u32 = 4096;
-/// The advice that is logged for a damaged data directory. It covers clusters of any size, because
-/// a damaged node may not know whether it has peers.
-const REMEDY: &str = "if the other members have a quorum, remove this member from the cluster and \
-    add it again with an empty directory. If they have no quorum but another member is intact, \
-    even a learner, start that member with --force-new-cluster. If no other member is intact, \
-    save this member's data with `balsa export`, move the directory `member` aside, and run \
-    `balsa restore` \
-    (https://github.com/balsa-kv/balsa/blob/main/docs/operations/lost-quorum.md#rescue-a-damaged-member)";
-
-#[derive(Debug, thiserror::Error)]
-enum RunError {
-    #[error("cannot start the runtime: {0}")]
-    Runtime(io::Error),
-    #[error("cannot listen for {whom} on {address}: {error}")]
-    Listen { whom: &'static str, address: ListenAddress, error: io::Error },
-    #[error("cannot install signal handlers: {0}")]
-    Signals(io::Error),
-    #[error("cannot write the file of --pid-path: {0}")]
-    PidFile(io::Error),
-    #[error("both {0} and {1} hold this member's data: choose one with --data-dir")]
-    TwoDataDirs(String, String),
-    #[error("{}", .0.explain(&FLAGS))]
-    Adoption(#[from] balsa_node::backup::RestoreError),
-    #[error(transparent)]
-    Discovery(#[from] discovery::Error),
-    #[error("{}", .0.explain(&FLAGS))]
-    Start(#[from] NodeStartError),
-    #[error(transparent)]
-    Serve(#[from] ServeError),
-    #[error(transparent)]
-    Tls(#[from] TlsError),
-    #[error(transparent)]
-    WalDir(#[from] wal_dir::WalDirError),
-    #[error(transparent)]
-    Ended(NodeError),
-}
-
-impl RunError {
-    fn start_error(&self) -> Option<&replica::StartError> {
-        // A damaged directory can also cause an adoption error, because the check for etcd's data
-        // reads the directory first.
-        match self {
-            RunError::Start(NodeStartError::Replica(error))
-            | RunError::Adoption(balsa_node::backup::RestoreError::Node(error)) => Some(error),
-            _ => None,
-        }
-    }
-
-    /// Describes the damage, if the error was caused by a damaged data directory.
-    fn damage(&self) -> Option<String> {
-        match self {
-            RunError::Ended(error) => error.damage(),
-            error => error.start_error()?.damage(),
-        }
-    }
-
-    fn restart(&self, cluster: &ClusterConfig) -> Option<Restart> {
-        match self {
-            RunError::Ended(error) => error.restart(cluster),
-            error => error.start_error()?.restart(cluster),
-        }
-    }
-
-    /// Logs the error, and returns the exit code.
-    fn report(self) -> ExitCode {
-        if let RunError::Ended(error) = &self {
-            return failure_exit_code(error);
-        }
-
-        match self.damage() {
-            Some(error) => tracing::error!(error, remedy = REMEDY, "the node failed to start"),
-            None => tracing::error!(error = %self, "the node failed to start"),
-        }
-        match self {
-            RunError::Start(NodeStartError::Replica(error)) => start_exit_code(&error),
-            RunError::Tls(TlsError::Config(_)) => ExitCode::from(EXIT_USAGE),
-            _ => ExitCode::from(EXIT_FAILURE),
-        }
-    }
-}
 
 pub(crate) fn run(config: Settings) -> ExitCode {
     #[cfg(target_os = "linux")]
@@ -545,220 +450,5 @@ fn raise_file_limit() {
 fn disable_huge_pages() {
     if let Err(error) = rustix::thread::disable_transparent_huge_pages(true) {
         tracing::warn!(%error, "failed to disable transparent huge pages");
-    }
-}
-
-fn start_exit_code(error: &replica::StartError) -> ExitCode {
-    match error {
-        replica::StartError::Dismissed { reason, .. } => {
-            failure_exit_code(&NodeError::Dismissed(reason.clone()))
-        }
-        error if error.needs_operator() => ExitCode::from(EXIT_NEEDS_OPERATOR),
-        _ => ExitCode::from(EXIT_FAILURE),
-    }
-}
-
-fn exit_code(result: &Result<(), NodeError>) -> ExitCode {
-    match result {
-        Ok(()) => {
-            tracing::info!("stopped");
-            ExitCode::SUCCESS
-        }
-        Err(error) => failure_exit_code(error),
-    }
-}
-
-fn failure_exit_code(error: &NodeError) -> ExitCode {
-    if let Some(error) = error.damage() {
-        tracing::error!(error, remedy = REMEDY, "the node is exiting: its data is damaged");
-        return ExitCode::from(EXIT_DISK);
-    }
-
-    match error {
-        NodeError::Failed(error) if !matches!(**error, FatalError::Outdated(_)) => {
-            tracing::error!(%error, "the node is exiting: writes can no longer be made durable");
-            ExitCode::from(EXIT_DISK)
-        }
-        // As in etcd, this is a success, because an operator asked for the removal.
-        NodeError::Dismissed(StopReason::Removed) => {
-            tracing::warn!(
-                "the member has been permanently removed from the cluster; \
-                 the data-dir used by this member must be removed"
-            );
-            ExitCode::SUCCESS
-        }
-        // A forced new cluster has left this member out. etcd treats that as a removal too.
-        NodeError::Dismissed(reason @ StopReason::Superseded) => {
-            tracing::error!(
-                %reason,
-                "the member has been permanently removed from the cluster; once you have checked \
-                 the new cluster's data, let this node join it with an empty data directory"
-            );
-            ExitCode::SUCCESS
-        }
-        NodeError::Dismissed(reason @ StopReason::RolledBack) => {
-            tracing::error!(
-                %reason,
-                "the node is exiting: put its current data directory back, or replace the member \
-                 by starting it with an empty directory and --join"
-            );
-            ExitCode::from(EXIT_NEEDS_OPERATOR)
-        }
-        NodeError::Dismissed(reason @ StopReason::Forked) => {
-            tracing::error!(
-                %reason,
-                "the node is exiting: it has writes that the cluster lacks, and lacks the cluster's \
-                 latest writes. Save both sides, with `balsa export` and `kvctl snapshot save`. To \
-                 keep this node's data, restore its export on all members. To keep the cluster's \
-                 data instead, start this node with an empty directory and --join"
-            );
-            ExitCode::from(EXIT_NEEDS_OPERATOR)
-        }
-        NodeError::Conflict(error) => start_exit_code(error),
-        _ => {
-            tracing::error!(reason = %error, "the node is exiting");
-            ExitCode::from(EXIT_FAILURE)
-        }
-    }
-}
-
-/// Receives requests to stop the process.
-struct StopRequests {
-    /// The time of the first request.
-    first_request: Option<Instant>,
-    /// Whether standard input has closed. This means that the parent process has died or is
-    /// stopping the whole cluster. The other nodes are stopping too, so leadership is not
-    /// transferred.
-    has_lost_parent: bool,
-    interrupt: Signal,
-    terminate: Signal,
-    stdin: Option<tokio::sync::oneshot::Receiver<()>>,
-}
-
-impl StopRequests {
-    fn new(with_stdin: bool) -> io::Result<StopRequests> {
-        Ok(StopRequests {
-            first_request: None,
-            has_lost_parent: false,
-            interrupt: signal(SignalKind::interrupt())?,
-            terminate: signal(SignalKind::terminate())?,
-            stdin: with_stdin.then(end_of_stdin),
-        })
-    }
-
-    /// Waits for the first request to stop, and returns its source for the log.
-    async fn requested(&mut self) -> &'static str {
-        let stdin = async {
-            match self.stdin.as_mut() {
-                // If the thread is gone, standard input has ended too.
-                Some(end) => {
-                    let _ = end.await;
-                }
-                None => pending().await,
-            }
-        };
-        let why = tokio::select! {
-            _ = self.interrupt.recv() => "SIGINT",
-            _ = self.terminate.recv() => "SIGTERM",
-            () = stdin => STDIN_ENDED,
-        };
-
-        self.has_lost_parent = why == STDIN_ENDED;
-        self.first_request = Some(Instant::now());
-        why
-    }
-
-    /// Waits for another signal, and returns its name. A signal right after the first request is
-    /// ignored as a duplicate, since one signal is often sent to both the process and its group.
-    async fn next_signal(&mut self) -> &'static str {
-        loop {
-            let why = tokio::select! {
-                _ = self.interrupt.recv() => "SIGINT",
-                _ = self.terminate.recv() => "SIGTERM",
-            };
-            if self.first_request.is_none_or(|first| first.elapsed() >= SAME_REQUEST) {
-                return why;
-            }
-        }
-    }
-}
-
-/// Waits for the end of standard input, on its own thread, because the read cannot be cancelled.
-fn end_of_stdin() -> tokio::sync::oneshot::Receiver<()> {
-    let (sender, receiver) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || {
-        // The input is ignored, and an error counts as the end.
-        let _ = io::copy(&mut io::stdin().lock(), &mut io::sink());
-        let _ = sender.send(());
-    });
-    receiver
-}
-
-/// Sends a state such as `READY=1` to systemd, if systemd started this process and expects it.
-pub(crate) fn notify_systemd(state: &str) {
-    let Some(path) = env::var_os("NOTIFY_SOCKET") else { return };
-    if let Err(error) = send_to_systemd(path.as_encoded_bytes(), state) {
-        tracing::warn!(state, %error, "failed to notify systemd");
-    }
-}
-
-/// Sends a state to systemd's socket. A path that begins with `@` is a name in the abstract
-/// namespace.
-fn send_to_systemd(path: &[u8], state: &str) -> io::Result<()> {
-    let address = match path.strip_prefix(b"@") {
-        Some(name) => abstract_address(name)?,
-        None => {
-            let path = std::str::from_utf8(path).map_err(io::Error::other)?;
-            SocketAddr::from_pathname(path)?
-        }
-    };
-    UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address)?;
-    Ok(())
-}
-
-#[cfg(target_os = "linux")]
-fn abstract_address(name: &[u8]) -> io::Result<SocketAddr> {
-    use std::os::linux::net::SocketAddrExt;
-    SocketAddr::from_abstract_name(name)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn abstract_address(_name: &[u8]) -> io::Result<SocketAddr> {
-    Err(io::Error::new(io::ErrorKind::Unsupported, "abstract socket names require Linux"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn received(socket: &UnixDatagram) -> Vec<u8> {
-        let mut buffer = [0; 64];
-        let length = socket.recv(&mut buffer).expect("something was sent");
-        buffer[..length].to_vec()
-    }
-
-    #[test]
-    fn systemd_is_notified_at_the_path_of_a_socket() {
-        let directory = tempfile::tempdir().expect("create temp dir");
-        let path = directory.path().join("notify");
-        let socket = UnixDatagram::bind(&path).expect("the path is free");
-        send_to_systemd(path.as_os_str().as_encoded_bytes(), "READY=1")
-            .expect("the socket is open");
-        assert_eq!(received(&socket), b"READY=1");
-    }
-
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn systemd_is_notified_at_an_abstract_name() {
-        let name = format!("balsa-test-{}", std::process::id());
-        let address = abstract_address(name.as_bytes()).expect("a name");
-        let socket = UnixDatagram::bind_addr(&address).expect("the name is free");
-        send_to_systemd(format!("@{name}").as_bytes(), "STOPPING=1").expect("the socket is open");
-        assert_eq!(received(&socket), b"STOPPING=1");
-    }
-
-    #[test]
-    fn a_missing_socket_of_systemd_is_an_error() {
-        assert!(send_to_systemd(b"/nowhere/notify", "READY=1").is_err());
     }
 }

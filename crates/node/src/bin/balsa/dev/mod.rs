@@ -23,9 +23,10 @@ use tokio::time::sleep;
 
 use self::directory::ClusterDirectory;
 use self::process::{NodeProcess, State};
+use crate::exit::EXIT_FAILURE;
 use crate::flags::DevConfig;
 use crate::help;
-use crate::serve::{self, EXIT_FAILURE};
+use crate::serve;
 
 /// The cluster token of all nodes.
 const TOKEN: &str = "balsa-dev";

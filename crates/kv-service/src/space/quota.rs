@@ -1,4 +1,4 @@
-//! Enforces the storage quota on puts (docs/adr/0008-degraded-members.md).
+//! Enforces the storage quota on puts (docs/adr/0031-quota.md).
 //!
 //! The quota limits the logical size of the state: its keys, values and history, uncompressed. As
 //! in etcd, a member that receives a put that would exceed the quota raises the `NOSPACE` alarm
@@ -25,7 +25,7 @@ use balsa_panics::lock;
 use balsa_raft_core::NodeId;
 use tokio::time::Instant;
 
-use crate::client::Inner;
+use crate::backend::Inner;
 use crate::error::{Error, from_raft};
 use crate::memory::MemoryLimit;
 use crate::space::SpaceLimit;

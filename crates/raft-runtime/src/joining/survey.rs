@@ -6,8 +6,8 @@ use std::fmt::{self, Display};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use crate::joining::{GONE_TIMEOUTS, Probe, is_cluster_lost};
 use balsa_panics::lock;
-use balsa_raft_driver::join::{GONE_TIMEOUTS, Probe, is_cluster_lost};
 use balsa_raft_net::{Caller, NodeReport, PeerAddress, PeerClient, PeerError};
 use tokio::task::JoinSet;
 use tokio::time::Instant;

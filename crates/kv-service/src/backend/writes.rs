@@ -21,10 +21,10 @@ use tokio::time::Instant;
 
 use super::audit::PendingWrite;
 use super::{Backend, MeteredResponse};
-use crate::deletes::{Admission, DeleteGuard};
 use crate::error::{Error, from_raft};
 use crate::pacer::{INQUIRY_INTERVAL, Write};
-use crate::quota::QuotaGuard;
+use crate::space::deletes::{Admission, DeleteGuard};
+use crate::space::quota::QuotaGuard;
 
 /// The memory that each step of a write takes while it is applied, in bytes.
 const STEP_BYTES: u64 = 3 * CHANGED_ROW_OVERHEAD;

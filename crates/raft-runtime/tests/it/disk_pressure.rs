@@ -1,8 +1,8 @@
 //! Whether a cluster has room for more data.
 
 use balsa_raft_core::Status;
-use balsa_raft_driver::disk_pressure::{find_disk_pressure, spare_bytes_of_majority};
 use balsa_raft_net::HealthReport;
+use balsa_raft_runtime::space::pressure::{find_disk_pressure, spare_bytes_of_majority};
 
 use super::join::{SILENT, UP, leader};
 

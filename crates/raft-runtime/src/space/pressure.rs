@@ -1,4 +1,4 @@
-//! Decides whether a cluster has room for more data (docs/adr/0008-degraded-members.md).
+//! Decides whether a cluster has room for more data (docs/adr/0030-disk-space.md).
 //!
 //! Raft tolerates a member with a full disk just as it tolerates a dead member. Writes therefore
 //! continue as long as a majority of the voters has free space. Once fewer than a majority have

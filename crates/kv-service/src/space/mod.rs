@@ -3,10 +3,14 @@
 //! Puts are rejected unless a majority of the voters has free disk space. Reads, deletes and
 //! compactions continue. The [engine](balsa_raft_runtime::space) detects this condition without
 //! writing to the log, but clients see etcd's `NOSPACE` alarm, just as they do for the
-//! [quota](crate::quota).
+//! [quota](crate::space::quota).
 //!
-//! Each member reserves enough disk space for a small [delete](crate::deletes). Otherwise nobody
+//! Each member reserves enough disk space for a small [delete](crate::space::deletes). Otherwise nobody
 //! could remove the data that has filled the disk.
+
+pub(crate) mod deletes;
+pub(crate) mod jobs;
+pub(crate) mod quota;
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -17,10 +21,10 @@ use balsa_panics::lock;
 use balsa_raft_storage::{SpaceNeeds, StateStore};
 use tokio::time::Instant;
 
-use crate::client::Inner;
-use crate::deletes::{Admission, DeleteBudget, DeleteGuard, DeleteRoom};
+use self::deletes::{Admission, DeleteBudget, DeleteGuard, DeleteRoom};
+use self::quota::{Quota, QuotaBudget};
+use crate::backend::Inner;
 use crate::memory::MemoryLimit;
-use crate::quota::{Quota, QuotaBudget};
 
 /// Computes how much disk space the store needs. This includes a reserve for deleting a few keys,
 /// or for revoking the largest lease.

@@ -1,7 +1,7 @@
 //! Background jobs for disk space. They update the write limits after each check of the free space,
 //! and reclaim the space that RocksDB would not free in time by itself.
 //!
-//! The same jobs raise and clear the `NOSPACE` alarm for the [quota](crate::quota).
+//! The same jobs raise and clear the `NOSPACE` alarm for the [quota](crate::space::quota).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use balsa_raft_runtime::space::SpaceReport;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, timeout};
 
-use crate::client::{Backend, Inner};
+use crate::backend::{Backend, Inner};
 use crate::error::Error;
 
 /// How long to wait for a command that raises or clears the alarm. After this timeout the job tries

@@ -1,5 +1,5 @@
-//! A node's in-process client. Each submodule implements one feature, both for embedding
-//! applications and for servers.
+//! The server's logic. Each submodule implements one feature, both for the API and for the client of
+//! an embedded node.
 //!
 //! | Type | Calls |
 //! |---|---|
@@ -10,12 +10,14 @@
 //! Every client has [accounts](crate::memory) that track its use of memory and threads. A client
 //! that has used up its share must wait.
 
+mod alarms;
 mod audit;
 mod auth;
 mod backup;
 mod browse;
 mod changes;
 mod defragment;
+mod kv;
 mod leases;
 mod lists;
 mod locks;
@@ -27,6 +29,7 @@ mod root;
 mod root_password;
 mod server;
 mod standby;
+mod status;
 mod store;
 mod telemetry;
 mod tokens;
@@ -38,38 +41,30 @@ mod writes;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::ops::Deref;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 pub use balsa_client::Consistency;
-use balsa_client::store::{Admin as _, Store};
-use balsa_kv_statemachine::auth::{Caller, needs_of_txn};
-use balsa_kv_statemachine::limits::MAX_ALARMS;
+use balsa_client::store::Store;
+use balsa_kv_statemachine::auth::Caller;
 use balsa_kv_statemachine::limits::{DEFAULT_REQUEST_BYTES, DEFAULT_TXN_OPS};
-use balsa_kv_statemachine::watch::WatchCounts;
-use balsa_kv_statemachine::{
-    Activity, Alarm, AlarmAction, AlarmKind, AlarmRequest, AlarmSource, DeleteRangeRequest,
-    DeleteRangeResponse, KvReader, KvView, Operation, PutRequest, PutResponse, Reply, Response,
-    Revision, TxnRequest, TxnResponse, check_delete_range, check_put, check_txn, codec,
-};
-use balsa_memory_budget::{Accounts, Meter, Pools};
-use balsa_raft_core::{Index, NodeId, RoleName, Term};
+use balsa_kv_statemachine::{Alarm, KvReader, Reply, Revision};
+use balsa_memory_budget::{Accounts, Pools};
+use balsa_raft_core::{NodeId, Term};
 use balsa_raft_runtime::config::RaftConfig;
 use balsa_raft_runtime::environment::{Environment, Executor};
-use balsa_raft_runtime::{Diagnosis, NotReady, Replica, ReplicaHandle, Settings};
+use balsa_raft_runtime::{NotReady, Replica, ReplicaHandle, Settings};
 use balsa_raft_storage::StateStore;
 use tokio::sync::{Mutex, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use self::reads::{QUICK_READ_BYTES, is_point_read};
 use crate::calls::PeerCaller;
 use crate::error::Error;
 use crate::memory::MemoryLimit;
 use crate::pacer::Pacer;
-use crate::quota::Quota;
-use crate::space::{SpaceLimit, WriteLimits};
+use crate::space::WriteLimits;
+use crate::space::quota::Quota;
 
 pub use audit::{Auditor, WriteOutcome, WriteRecord, WriteStep, is_denial};
 pub use auth::{AuthConfig, Identity};
@@ -83,6 +78,7 @@ pub use reads::MeteredResponse;
 pub use renewals::RenewalBatch;
 pub use root_password::{RootPassword, UnusableRoot};
 pub use server::PeerHandler;
+pub use status::{NodeActivity, NodeStatus};
 pub use versions::FormatVersions;
 pub use waits::Waits;
 pub use watch::{NodeWatchStream, StreamItem};
@@ -127,81 +123,6 @@ pub struct Header {
     pub member: NodeId,
     /// The current term of that node.
     pub term: Term,
-}
-
-/// The status of a node, for operators.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeStatus {
-    /// The node and its term.
-    pub header: Header,
-    /// The role of the node.
-    pub role: RoleName,
-    /// The leader, if known.
-    pub leader: Option<NodeId>,
-    /// See [`Client::check_ready`].
-    pub is_ready: bool,
-    /// The commit index, as far as this node knows it.
-    pub commit: Index,
-    /// The applied index.
-    pub applied: Index,
-    /// The latest revision of the store.
-    pub revision: Revision,
-    /// The size of the state in bytes, counting both its files and its write buffers. Data is
-    /// compressed when a buffer is flushed to a file, so this size can decrease even if nothing was
-    /// deleted.
-    pub disk_bytes: u64,
-    /// etcd's `dbSize`: `db_bytes_in_use`, plus an estimate of what [`Maintenance::defragment`]
-    /// would free.
-    pub db_bytes: u64,
-    /// The logical size of the state, in bytes, which the [`Quota`] counts.
-    pub db_bytes_in_use: u64,
-    /// Whether this node needs a snapshot from the leader to catch up, but has too little disk
-    /// space to receive it. The node applies no entries until there is space.
-    pub lacks_space_for_snapshot: bool,
-    /// The number of keys.
-    pub keys: u64,
-    /// The maximum size of the state, in bytes; `None` if there is no quota.
-    pub quota_bytes: Option<u64>,
-    /// The free space on the disk at the last check, in bytes; `None` if unknown.
-    pub free_bytes: Option<u64>,
-    /// The disk's size, and the space left until puts are rejected; `None` if unknown.
-    pub disk_limit: Option<SpaceLimit>,
-    /// The quota, and the space left until puts are rejected; `None` if there is no quota.
-    pub quota_limit: Option<SpaceLimit>,
-    /// Whether this node is degraded, and why.
-    pub diagnosis: Diagnosis,
-    /// The raised alarms that this node knows of.
-    pub alarms: Vec<Alarm>,
-    /// The number of requests in flight.
-    pub waiting: u64,
-    /// Lease statistics.
-    pub leases: LeaseCounts,
-    /// The watches of this node.
-    pub watches: WatchCounts,
-}
-
-/// What a node has done since it started, for metrics.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct NodeActivity {
-    /// Counts of the commands that the node has applied.
-    pub applied: Activity,
-    /// The revision of the last compaction; -1 if there was none.
-    pub compact_revision: Revision,
-    /// The number of linearizable reads that failed because the leader did not confirm a read
-    /// index.
-    pub failed_read_indexes: u64,
-    /// Linearizable reads that waited more than 500 ms for a read index.
-    pub slow_read_indexes: u64,
-    /// Whether a defragmentation is running.
-    pub is_defragmenting: bool,
-}
-
-impl NodeStatus {
-    /// Whether the node is a non-voting member: a learner or a read replica.
-    pub fn is_learner(&self) -> bool {
-        matches!(self.role, RoleName::Learner | RoleName::ReadReplica)
-    }
 }
 
 /// A client of a node in the same process.
@@ -481,100 +402,6 @@ impl Inner {
     }
 }
 
-impl Backend {
-    /// Like [`balsa_client::Client::put_with`], but also returns the memory permit for the response.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`balsa_client::Client::put_with`].
-    pub async fn serve_put(
-        &self,
-        request: PutRequest,
-    ) -> Result<MeteredResponse<PutResponse>, Error> {
-        check_put(&request)?;
-        Ok(self.serve_write(Operation::Put(request)).await?.map(|response| match response {
-            Response::Put(response) => response,
-            _ => unreachable!("the response to a put is a put response"),
-        }))
-    }
-
-    /// Like [`balsa_client::Client::delete_range`], but also returns the memory permit for the
-    /// response.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`balsa_client::Client::delete_range`].
-    pub async fn serve_delete_range(
-        &self,
-        request: DeleteRangeRequest,
-    ) -> Result<MeteredResponse<DeleteRangeResponse>, Error> {
-        check_delete_range(&request)?;
-        Ok(self.serve_write(Operation::DeleteRange(request)).await?.map(
-            |response| match response {
-                Response::DeleteRange(response) => response,
-                _ => unreachable!("the response to a deletion is a delete range response"),
-            },
-        ))
-    }
-
-    /// Like [`balsa_client::Client::txn`], but also returns the memory permit for the response.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`balsa_client::Client::txn`].
-    pub async fn serve_txn(
-        &self,
-        request: TxnRequest,
-        consistency: Consistency,
-    ) -> Result<MeteredResponse<TxnResponse>, Error> {
-        check_txn(&request, self.inner.limits.txn_ops)?;
-        if request.is_read_only() {
-            return Box::pin(self.serve_read_only_txn(request, consistency)).await;
-        }
-        Ok(self.serve_write(Operation::Txn(request)).await?.map(|response| match response {
-            Response::Txn(response) => response,
-            _ => unreachable!("the response to a transaction is a txn response"),
-        }))
-    }
-
-    async fn serve_read_only_txn(
-        &self,
-        request: TxnRequest,
-        consistency: Consistency,
-    ) -> Result<MeteredResponse<TxnResponse>, Error> {
-        let view = self.view(consistency).await?;
-        let needs = needs_of_txn(&request);
-
-        if is_point_read(&request) {
-            self.authorize_on(&view, &needs)?;
-            let read = |meter: &mut Meter| {
-                view.if_small(QUICK_READ_BYTES, |view| view.txn_within(&request, meter))
-            };
-            if let Some(result) = self.read_inline(read) {
-                return result;
-            }
-        }
-        drop(view);
-
-        let request_bytes = self.inner.limits.request_bytes;
-        let identity = Arc::clone(&self.identity);
-        let read = move |view: &KvView, meter: &mut Meter| {
-            // etcd treats any transaction that contains a nested transaction as a write. To return
-            // the same errors, apply the size limit and the alarms of writes.
-            if request.has_nested_txn() {
-                let operation = Operation::Txn(request.clone());
-                if codec::encode_as(&identity.caller, &operation).len() > request_bytes {
-                    return Err(Error::TooLarge);
-                }
-                view.alarms().permit(&operation)?;
-            }
-            Ok(view.txn_within(&request, meter)?)
-        };
-
-        self.read_authorized(needs, read).await
-    }
-}
-
 /// What this node knows, without asking the leader.
 impl Client {
     /// Checks whether the node is [ready](balsa_client::Client::wait_until_ready), without waiting.
@@ -651,133 +478,5 @@ impl Backend {
     /// See [`Client::has_leader`].
     pub fn has_leader(&self) -> bool {
         self.inner.replica.leadership().borrow().leader.is_some()
-    }
-}
-
-impl Maintenance<'_> {
-    /// The part of [`Maintenance::status`] that a remote client can get too.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Stopped`].
-    pub async fn member_status(self) -> Result<balsa_client::cluster::Status, Error> {
-        self.backend.member_status().await
-    }
-
-    /// The status of the node.
-    ///
-    /// This may block while a slow disk holds up the state store.
-    pub fn status(self) -> NodeStatus {
-        // Check readiness before taking the view, so that a node never reports itself as ready with
-        // a view from before it was ready.
-        let is_ready = self.backend.check_ready().is_ok();
-        let inner = &self.backend.inner;
-        let status = inner.replica.status();
-        let view = inner.reader.view();
-        let space = inner.replica.space();
-
-        let buffered = inner.store().space_needs().flush_bytes;
-        let stored = inner.store().size_bytes();
-        // On a disk error, count all files as in use. The next write reports the error.
-        let in_use = inner.store().bytes_in_use(&view.keyspace_bytes()).unwrap_or(stored);
-        // Report at least 1 byte, because `etcdctl` divides by this size.
-        let counted = inner.counted_bytes().max(1);
-
-        NodeStatus {
-            header: self.backend.header_in(status.hard_state.term),
-            role: status.role,
-            leader: status.leader,
-            is_ready,
-            commit: status.commit,
-            applied: status.applied,
-            revision: Revision(view.revision()),
-            disk_bytes: stored + buffered,
-            db_bytes: counted.saturating_add(stored.saturating_sub(in_use)),
-            db_bytes_in_use: counted,
-            lacks_space_for_snapshot: space.lacks_space_for_snapshot,
-            keys: view.key_count(),
-            quota_bytes: inner.space.quota.limit_bytes,
-            free_bytes: space.free_bytes,
-            disk_limit: inner.disk_limit(),
-            quota_limit: inner.quota_limit(),
-            diagnosis: inner.replica.diagnosis(),
-            alarms: inner.alarms(&view),
-            waiting: inner.replica.workers.pending_calls(),
-            leases: self.backend.lease_counts(),
-            watches: inner.reader.watch_hub().counts(),
-        }
-    }
-
-    /// What the node has done since it started.
-    pub fn activity(self) -> NodeActivity {
-        let Inner { reader, read_indexes, defragmenting, .. } = &*self.backend.inner;
-        NodeActivity {
-            applied: reader.activity(),
-            compact_revision: Revision(reader.view().compact_revision()),
-            failed_read_indexes: read_indexes.failed.load(Ordering::Relaxed),
-            slow_read_indexes: read_indexes.slow.load(Ordering::Relaxed),
-            is_defragmenting: defragmenting.try_lock().is_err(),
-        }
-    }
-
-    /// The raised alarms of all members.
-    ///
-    /// # Errors
-    ///
-    /// If the read is linearizable: [`Error::TimedOut`] without a quorum, or [`Error::Stopped`].
-    pub async fn alarms(self, consistency: Consistency) -> Result<Vec<Alarm>, Error> {
-        let view = self.backend.view(consistency).await?;
-        Ok(self.backend.inner.alarms(&view))
-    }
-
-    /// Raises an alarm, which stays until [`Maintenance::clear_alarm`] clears it. As in etcd, it
-    /// may name any member. The number of alarms is limited to a thousand.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::TooManyRequests`] if there are already 1,000 alarms. After [`Error::TimedOut`] or
-    /// [`Error::Stopped`], the alarm may still be raised; see [`Error::is_outcome_unknown`].
-    pub async fn raise_alarm(self, alarm: Alarm) -> Result<(), Error> {
-        let raised = self.backend.inner.reader.alarms();
-        if raised.iter().count() >= MAX_ALARMS && raised.source(alarm).is_none() {
-            return Err(Error::TooManyRequests);
-        }
-        self.change_alarm(AlarmAction::Raise, alarm).await.map(|_| ())
-    }
-
-    /// Clears an alarm, whichever member raised it. Returns whether the alarm was active.
-    ///
-    /// A cleared `NOSPACE` alarm is raised again by the next put that exceeds the quota. A
-    /// `NOSPACE` alarm that is caused by full disks cannot be cleared, but ends by itself once
-    /// there is free space.
-    ///
-    /// # Errors
-    ///
-    /// After [`Error::TimedOut`] or [`Error::Stopped`], the alarm may still be cleared; see
-    /// [`Error::is_outcome_unknown`].
-    pub async fn clear_alarm(self, alarm: Alarm) -> Result<bool, Error> {
-        Ok(self.change_alarm(AlarmAction::Clear, alarm).await?.is_some())
-    }
-
-    /// Checks that a write through this node commits, and reaches this node's own disk. The write
-    /// changes nothing, and needs no permission.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::TimedOut`] without a quorum or if the disk hangs, or [`Error::Stopped`].
-    pub async fn check_writes(self) -> Result<(), Error> {
-        let node = self.backend.with_identity(Identity::from(Caller::Node));
-        let never_raised = Alarm { kind: AlarmKind::NONE, member: NodeId(0) };
-        node.maintenance().clear_alarm(never_raised).await?;
-        let is_durable = self.backend.inner.replica.wait_for_own_disk().await;
-        is_durable.then_some(()).ok_or(Error::TimedOut)
-    }
-
-    async fn change_alarm(self, action: AlarmAction, alarm: Alarm) -> Result<Option<Alarm>, Error> {
-        let request = AlarmRequest { action, alarm, source: AlarmSource::Operator };
-        match self.backend.write(Operation::Alarm(request)).await? {
-            Response::Alarm(alarm) => Ok(alarm),
-            _ => unreachable!("the response to an alarm request is an alarm response"),
-        }
     }
 }

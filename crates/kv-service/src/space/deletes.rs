@@ -1,4 +1,4 @@
-//! Admission control for deletes, based on the free disk space (docs/adr/0008-degraded-members.md).
+//! Admission control for deletes, based on the free disk space (docs/adr/0030-disk-space.md).
 //!
 //! A delete needs disk space before it frees any, because it writes its keys again as history,
 //! which a later compaction removes. A member reserves space only for a small delete or for its

@@ -6,12 +6,12 @@ use balsa_raft_core::{
     HardState, Incarnation, Index, LogId, Membership, NodeId, PeerState, PeerStatus, RoleName,
     Status, Step, Time,
 };
-use balsa_raft_driver::join::{
-    AddressError, Conflict, Decision, Discovery, GONE_TIMEOUTS, JoinAction, Joiner, LeaderView,
-    Probe, decide, find_cluster, find_conflict, is_cluster_lost,
-};
 use balsa_raft_net::{
     ClusterView, EmptyNode, Epoch, JoinRequest, JoinStatus, Lineage, MemberStatus, NodeReport,
+};
+use balsa_raft_runtime::joining::{
+    AddressError, Conflict, Decision, Discovery, GONE_TIMEOUTS, JoinAction, Joiner, LeaderView,
+    Probe, decide, find_cluster, find_conflict, is_cluster_lost,
 };
 
 const TOKEN: &str = "prod";

@@ -2,7 +2,8 @@
 //! (docs/adr/0009-joining.md).
 //!
 //! A node that has lost its data, or whose data is damaged, takes the same steps: it joins as a new
-//! member, which replaces its old member. All functions here are pure: the caller does the I/O.
+//! member, which replaces its old member. All functions in this file are pure. `start/join.rs` does
+//! the I/O of the joining node, and `replica/changes.rs` that of the leader.
 //!
 //! ```text
 //!   empty directory ── find_cluster ──▶ a directory with a new, random member id
@@ -21,6 +22,9 @@
 //! A cluster's only voter elects itself, so there is no other leader that could notice if its data
 //! is outdated. The voter therefore checks itself, by comparing its data with the reports of other
 //! nodes ([`find_conflict`]).
+
+pub(crate) mod credential;
+pub(crate) mod survey;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

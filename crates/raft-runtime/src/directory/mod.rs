@@ -23,36 +23,36 @@
 //! the newest snapshot and replaying the log after it. An on-disk state is rebuilt in the same way
 //! if `state/` is empty or older than the snapshot.
 //!
-//! A metadata file holds one value: a line of JSON, and a line with its checksum. It is replaced
-//! atomically.
-//!
 //! All file access goes through the trait [`Files`], so a node runs the same way on a real
 //! directory, in memory and on a simulated disk.
 
+mod checks;
+mod metadata;
+mod restore;
+
 use std::fmt;
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use balsa_raft_core::{HardState, NodeId, SnapshotMeta};
-use balsa_raft_storage::files::{Files, Lock, OsFiles, ReadOnlyFiles, read_file, replace_file};
+use balsa_raft_core::{NodeId, SnapshotMeta};
+use balsa_raft_storage::files::{Files, Lock, OsFiles, ReadOnlyFiles};
 use balsa_raft_storage::memory::MemoryFiles;
 use balsa_raft_storage::segments::SegmentLogFactory;
 use balsa_raft_storage::snapshots::FileSnapshots;
 use balsa_raft_storage::{
-    DirectoryId, LogDirectory, LogFactory, LogStore, LogWrite, SnapshotSource, SnapshotStore,
-    StorageError, built_in_log_store,
+    DirectoryId, LogDirectory, LogFactory, LogStore, SnapshotSource, SnapshotStore, StorageError,
+    built_in_log_store,
 };
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::identity::{self, ClusterRecord, Record, Stage};
-use crate::membership::short_hash;
+use self::metadata::{read_text, unfinished_metadata, write_line};
+use crate::identity::{self, Record, Stage};
 use crate::restore_guard::{APPROVAL, ATTEMPT};
-use crate::settings::Settings;
 use crate::space::DiskReserve;
-use crate::watermark;
+
+pub(crate) use metadata::{checked_text, read_value, write_value};
+pub use restore::{Origin, Restore};
 
 pub(crate) const MEMBER: &str = "member";
 pub(crate) const SET_ASIDE: &str = "member.damaged";
@@ -72,9 +72,6 @@ const PARTS: [&str; 3] = [LOG, SNAPSHOTS, STATE];
 /// The name is plain text instead of JSON, so that it can be recognized even if the rest of the
 /// file is damaged.
 const STORE: &str = "store";
-/// A file in [`LOG`] that exists if the log is reached through a symlink. It holds the path of the
-/// `member` directory that owns the log.
-const LINKED_FROM: &str = "linked-from";
 /// This directory holds the temporary files of a [`Restore`].
 const TEMPORARY: &str = "temporary";
 /// A directory that exists at the root of many file systems, and is not part of the member's data.
@@ -358,147 +355,6 @@ impl DataDir {
         self.files.directory(MEMBER).map_err(self.failed("create", MEMBER))
     }
 
-    /// Durably writes a metadata file in the directory `member`, and creates that directory if
-    /// necessary. A crash leaves the old value or the new one.
-    ///
-    /// # Errors
-    ///
-    /// [`StorageError::Io`] if the directory cannot be written.
-    pub fn write_metadata(&self, name: &str, value: &impl Serialize) -> Result<(), StorageError> {
-        write_value(&*self.member_files()?, name, value)
-    }
-
-    /// Reads a metadata file written by [`DataDir::write_metadata`]; `None` if there is no such
-    /// file.
-    ///
-    /// # Errors
-    ///
-    /// [`StorageError::Corrupt`] if the file is damaged or holds another type, and
-    /// [`StorageError::Io`] if it cannot be read.
-    pub fn read_metadata<T: DeserializeOwned>(
-        &self,
-        name: &str,
-    ) -> Result<Option<T>, StorageError> {
-        read_value(&*ReadOnlyFiles::protect(Arc::clone(&self.files)), &member(name))
-    }
-
-    /// Reads a metadata file without checking or parsing it.
-    pub(crate) fn read_metadata_text(&self, name: &str) -> Result<Option<String>, StorageError> {
-        read_text(&*ReadOnlyFiles::protect(Arc::clone(&self.files)), &member(name))
-    }
-
-    /// Durably deletes a metadata file written by [`DataDir::write_metadata`], if it exists.
-    ///
-    /// # Errors
-    ///
-    /// [`StorageError::Io`] if the directory cannot be written.
-    pub fn remove_metadata(&self, name: &str) -> Result<(), StorageError> {
-        if !self.has(name)? {
-            return Ok(());
-        }
-        let path = member(name);
-        self.files.remove_all(&path).map_err(self.failed("remove", &path))?;
-        self.sync(MEMBER)
-    }
-
-    /// The path of a metadata file, for messages.
-    pub fn metadata_path(&self, name: &str) -> PathBuf {
-        self.files.describe(&member(name)).into()
-    }
-
-    /// Syncs the directory that holds the metadata files. Call this at startup, before relying on
-    /// those files.
-    ///
-    /// A process that was killed may have left a change unsynced, which a power loss would then
-    /// undo.
-    pub(crate) fn sync_metadata(&self) -> Result<(), StorageError> {
-        if self.exists(MEMBER)? { self.sync(MEMBER) } else { Ok(()) }
-    }
-
-    /// Fails if the path is the `member` subdirectory instead of the data directory above it.
-    /// Without this check, the node would mistake it for a new, empty data directory.
-    pub(crate) fn check_is_no_member_dir(&self) -> Result<(), StorageError> {
-        if self.exists("log/identity").unwrap_or(false) && !self.has(LOG)? {
-            return Err(self.rejected(
-                "it holds a member's files, which belong in the subdirectory `member` of a data \
-                 directory: if this is that subdirectory, use its parent; otherwise move them \
-                 there",
-            ));
-        }
-        Ok(())
-    }
-
-    /// Fails if `member/log` is a dangling symlink, as when the log's disk is not mounted. Without
-    /// this check, the node would mistake itself for a new member.
-    pub(crate) fn check_log_is_mounted(&self) -> Result<(), StorageError> {
-        let target = self.files.real_path(&member(LOG)).and_then(|link| link.read_link().ok());
-        match target {
-            Some(target) if !self.has(LOG)? => Err(self.rejected(&format!(
-                "its log, {}, is missing: mount its disk. If that is lost, replace the member",
-                target.display()
-            ))),
-            _ => Ok(()),
-        }
-    }
-
-    /// Fails if a directory that has no log still has a member's state or snapshots.
-    ///
-    /// The node must not create a new log there. That log would not match the old data, and an
-    /// export would then reject the directory as a mix of two members' files.
-    pub(crate) fn check_has_lost_no_log(&self) -> Result<(), StorageError> {
-        let has_state = self.has(STATE)? && DirectoryId::read(&*self.part(STATE)?)?.is_some();
-        // A state alone does not prove that a log was lost: a new member may start from an
-        // application's existing data. It counts only if the member has run before.
-        let has_run = ClusterRecord::read(self)?.is_some();
-        // A state in memory leaves only the watermark behind.
-        let has_data = has_state || self.has(watermark::FILE)?;
-        if (has_data && has_run) || self.read_newest_snapshot()?.is_some() {
-            let what = "the log or its identity is missing, although the member has data";
-            return Err(StorageError::corrupt(self.files.describe(&member(LOG)), what));
-        }
-        Ok(())
-    }
-
-    /// If `member/log` is a symlink, writes this member's path to a file in the link's target, to
-    /// mark the log as belonging to this data directory.
-    pub(crate) fn claim_log(&self) -> Result<(), StorageError> {
-        let Some(owner) = self.linking_member() else { return Ok(()) };
-        let log = self.part(LOG)?;
-        let owner = owner.to_string_lossy();
-        if read_value(&*log, LINKED_FROM).is_ok_and(|found| found.as_ref() == Some(&owner)) {
-            return Ok(());
-        }
-        write_value(&*log, LINKED_FROM, &owner)
-    }
-
-    /// Fails if this data directory is a copy, and its `member/log` symlink still points to the log
-    /// of the original directory.
-    ///
-    /// A directory that was moved is accepted, because nothing at its old path links to the log.
-    pub(crate) fn check_log_is_own(&self) -> Result<(), StorageError> {
-        let Some(own) = self.linking_member() else { return Ok(()) };
-        let Ok(Some(owner)) = self.read_metadata::<String>(&format!("{LOG}/{LINKED_FROM}")) else {
-            return Ok(());
-        };
-
-        let inode = |path: &Path| path.metadata().ok().map(|found| (found.dev(), found.ino()));
-        let original = Path::new(&owner);
-        if inode(original) != inode(&own) && inode(&original.join(LOG)) == inode(&own.join(LOG)) {
-            return Err(self.rejected(&format!(
-                "it is a copy, and its member/log links to the log of the original, {owner}: \
-                 make that link lead to a copy of the log"
-            )));
-        }
-        Ok(())
-    }
-
-    /// Returns the canonical path of the `member` directory if its log is a symlink, and `None`
-    /// otherwise.
-    fn linking_member(&self) -> Option<PathBuf> {
-        let member = self.files.real_path(MEMBER)?;
-        member.join(LOG).is_symlink().then(|| member.canonicalize().ok())?
-    }
-
     /// Builds the error for a directory that cannot be used because `operation` has not finished.
     pub(crate) fn unfinished_error(&self, operation: PendingOperation) -> StorageError {
         self.rejected(match operation {
@@ -704,233 +560,9 @@ impl DataDir {
     }
 }
 
-/// The source of a new cluster's initial state.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// The state machine's existing data. Its files may be the only copy, so they are never
-    /// deleted.
-    StateMachine,
-    /// A backup, which replaces the state machine's files.
-    Backup,
-}
-
 /// The path of a file in `member`, relative to the data directory.
 fn member(name: &str) -> String {
     format!("{MEMBER}/{name}")
-}
-
-/// The name of a metadata file while it is being written.
-fn unfinished_metadata(name: &str) -> String {
-    format!("{name}.part")
-}
-
-pub(crate) fn write_value(
-    files: &dyn Files,
-    name: &str,
-    value: &impl Serialize,
-) -> Result<(), StorageError> {
-    write_line(files, name, &serde_json::to_string(value).expect("metadata has a form in JSON"))
-}
-
-/// Reads the metadata file at `path`; see [`DataDir::read_metadata`].
-pub(crate) fn read_value<T: DeserializeOwned>(
-    files: &dyn Files,
-    path: &str,
-) -> Result<Option<T>, StorageError> {
-    let Some(text) = read_text(files, path)? else { return Ok(None) };
-    let value = checked_text(&text).and_then(|line| serde_json::from_str(line).ok());
-    let corrupt = || StorageError::corrupt(files.describe(path), "its contents are invalid");
-    value.map(Some).ok_or_else(corrupt)
-}
-
-fn write_line(files: &dyn Files, name: &str, line: &str) -> Result<(), StorageError> {
-    replace_file(files, name, &unfinished_metadata(name), with_checksum(line).as_bytes())
-}
-
-/// Formats the contents of a metadata file: `line`, followed by a second line with its checksum.
-fn with_checksum(line: &str) -> String {
-    format!("{line}\n{:016x}\n", short_hash([line.as_bytes()].into_iter()))
-}
-
-/// Parses the output of [`with_checksum`], and returns its first line; `None` if the text is
-/// damaged.
-pub(crate) fn checked_text(text: &str) -> Option<&str> {
-    text.lines().next().filter(|line| with_checksum(line) == text)
-}
-
-fn read_text(files: &dyn Files, path: &str) -> Result<Option<String>, StorageError> {
-    let failed = |error| StorageError::io("read", files.describe(path), error);
-    // Invalid UTF-8 fails to parse, so the caller reports it as corruption.
-    let bytes = read_file(files, path).map_err(failed)?;
-    Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
-}
-
-/// Creates a member whose log begins with a snapshot. Restores, imports and conversions all take
-/// these steps:
-///
-/// ```text
-///   begin, convert   lock the directory, and check that it has no data
-///   write_snapshot   record the work as unfinished, then write the snapshot
-///   finish           create the log, then record the member
-/// ```
-///
-/// A node refuses to start on an unfinished restore or conversion, because it would begin with an
-/// empty state. The methods block.
-pub struct Restore {
-    data_dir: DataDir,
-    operation: PendingOperation,
-    /// The [`Stage`] that is written to the directory's record when the restore finishes.
-    final_stage: Stage,
-    log_store: Option<Arc<dyn LogFactory>>,
-    snapshot_store: Option<Arc<dyn SnapshotStore>>,
-    disk_reserve: DiskReserve,
-    record: ClusterRecord,
-    /// The directory `member`, locked against other restores and starts.
-    _lock: Box<dyn Lock>,
-}
-
-impl fmt::Debug for Restore {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Restore").field("data_dir", &self.data_dir).finish_non_exhaustive()
-    }
-}
-
-impl Restore {
-    /// Begins to restore a backup, before the node is started.
-    ///
-    /// The directory `member` must have no files, or only those of an unfinished restore. The first
-    /// start afterwards checks that its settings match the restored members.
-    ///
-    /// # Errors
-    ///
-    /// If the directory has other files, is locked by another restore, or cannot be written.
-    pub fn begin(settings: &Settings) -> Result<Restore, StorageError> {
-        let restore =
-            Restore::before_start(settings, PendingOperation::Restore, &[MEMBER.to_owned()])?;
-        Ok(Restore { final_stage: Stage::Restored, ..restore })
-    }
-
-    /// Like [`Restore::begin`], but for an application that converts another program's data at
-    /// startup.
-    ///
-    /// The directory may hold that program's files, which are left alone. The first start does not
-    /// compare the members with the settings.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`Restore::begin`]. Existing files are an error only if they are in `member/log`,
-    /// `member/snapshots` or `member/state`.
-    pub fn convert(settings: &Settings) -> Result<Restore, StorageError> {
-        Restore::before_start(settings, PendingOperation::Conversion, &PARTS.map(member))
-    }
-
-    /// Begins to write a new member's initial state. The node calls this at startup, after it has
-    /// found its directory empty.
-    pub(crate) fn during_start(
-        settings: &Settings,
-        origin: Origin,
-        record: ClusterRecord,
-    ) -> Result<Restore, StorageError> {
-        let lock = settings.data_dir.lock_empty()?;
-        let operation = match origin {
-            Origin::StateMachine => PendingOperation::Import,
-            Origin::Backup => PendingOperation::Restore,
-        };
-
-        // The log directory need not be empty. A crash may have left a half-created log there,
-        // which holds no data.
-        let parts = operation.parts().iter().filter(|part| **part != LOG);
-        let paths: Vec<String> = parts.map(|part| member(part)).collect();
-        let why = "it is not empty, but the member has no log: put the log back, or start with a \
-                   new directory";
-        settings.data_dir.check_unused(&paths, why)?;
-        Ok(Restore { record, ..Restore::new(settings, operation, lock) })
-    }
-
-    /// Locks the directory for `operation`, and deletes what an interrupted attempt has left.
-    ///
-    /// On a first attempt, this fails if any directory in `unused` has files. Otherwise a retry
-    /// would mistake those files for leftovers and delete them.
-    fn before_start(
-        settings: &Settings,
-        operation: PendingOperation,
-        unused: &[String],
-    ) -> Result<Restore, StorageError> {
-        let data_dir = &settings.data_dir;
-        let lock = data_dir.lock_member()?;
-        if data_dir.pending_operation()? == Some(operation) {
-            data_dir.delete_parts(operation)?;
-        } else {
-            // This fails if a conversion is unfinished and this is a restore, or the reverse.
-            data_dir.identify()?;
-            data_dir.check_unused(unused, "it is not empty; restore into a new directory")?;
-        }
-        Ok(Restore::new(settings, operation, lock))
-    }
-
-    fn new(settings: &Settings, operation: PendingOperation, lock: Box<dyn Lock>) -> Restore {
-        Restore {
-            data_dir: settings.data_dir.clone(),
-            operation,
-            final_stage: Stage::Settled,
-            log_store: settings.storage.log_store.clone(),
-            snapshot_store: settings.storage.snapshot_store.clone(),
-            disk_reserve: settings.storage.disk_reserve,
-            record: ClusterRecord { is_restored: true, ..ClusterRecord::new(settings) },
-            _lock: lock,
-        }
-    }
-
-    /// Calls `write` to create the first snapshot. `write` gets the snapshot store and a temporary
-    /// directory, which is deleted when it returns.
-    ///
-    /// # Errors
-    ///
-    /// Those of `write`, or if the directory cannot be written.
-    pub fn write_snapshot<T, E: From<StorageError>>(
-        &self,
-        write: impl FnOnce(&dyn SnapshotStore, &DataDir) -> Result<T, E>,
-    ) -> Result<T, E> {
-        let data_dir = &self.data_dir;
-        let announced = Record::read(data_dir)?.announced;
-        Record { stage: Stage::Unfinished(self.operation), announced, cluster: None }
-            .write(data_dir)?;
-
-        let snapshots = match &self.snapshot_store {
-            Some(snapshots) => Arc::clone(snapshots),
-            None => data_dir.open_snapshots(self.disk_reserve)?,
-        };
-        let written =
-            write(&*snapshots, &DataDir { files: data_dir.part(TEMPORARY)?, ..*data_dir });
-        let deleted = data_dir.remove_metadata(TEMPORARY);
-        let written = written?;
-        deleted?;
-        Ok(written)
-    }
-
-    /// Completes the restore by creating an empty log for `owner`, after which a node can start.
-    ///
-    /// `covered` is the metadata of the snapshot that the log follows. The log derives its storage
-    /// id from the random `seed`.
-    ///
-    /// # Errors
-    ///
-    /// Those of [`DataDir::open_log`], or if the directory cannot be written.
-    pub fn finish(
-        self,
-        covered: SnapshotMeta,
-        owner: &Owner,
-        seed: u64,
-    ) -> Result<(), StorageError> {
-        let (mut log, _) = self.data_dir.open_log(self.log_store, owner, seed)?;
-        let hard_state = HardState { term: covered.position.term, vote: None };
-        log.write(&[LogWrite::HardState(hard_state), LogWrite::Reset(covered)])?;
-        drop(log);
-
-        identity::forget_previous_member(&self.data_dir)?;
-        Record { stage: self.final_stage, announced: None, cluster: Some(self.record) }
-            .write(&self.data_dir)
-    }
 }
 
 #[cfg(test)]
@@ -938,7 +570,6 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
 
-    use balsa_raft_core::LogId;
     use balsa_raft_storage::testing::{Outage, SimFiles};
 
     use super::*;
@@ -953,10 +584,6 @@ mod tests {
     fn clear(data_dir: &DataDir) -> Result<(), StorageError> {
         data_dir.begin_clearing()?;
         data_dir.discard_unfinished()
-    }
-
-    fn settings(data_dir: &DataDir) -> Settings {
-        Settings::new(data_dir.clone())
     }
 
     #[test]
@@ -976,44 +603,6 @@ mod tests {
 
         begin_log(&data_dir);
         assert!(disk.path().join("identity").exists());
-    }
-
-    #[test]
-    fn an_interrupted_conversion_starts_over_and_keeps_other_files() {
-        let home = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::from(home.path());
-        data_dir.write_metadata("other", &"").unwrap();
-        let settings = settings(&data_dir);
-        let conversion = Restore::convert(&settings).expect("begin a conversion");
-        conversion.write_snapshot(|_, _| Ok::<_, StorageError>(())).expect("write the snapshot");
-        let owner = Owner { node: NodeId(2), cluster: 2, bootstrap: SnapshotMeta::default() };
-        data_dir.open_log(None, &owner, 1).expect("open the log");
-        assert!(Restore::convert(&settings).is_err(), "the directory is locked");
-        drop(conversion);
-        assert!(data_dir.identify().is_err(), "no node starts on half of the data");
-        assert!(Restore::begin(&settings).is_err());
-
-        let owner = Owner { node: NodeId(3), ..owner };
-        let covered = SnapshotMeta { position: LogId::new(1, 1), ..SnapshotMeta::default() };
-        let conversion = Restore::convert(&settings).expect("convert again");
-        conversion.finish(covered, &owner, 1).expect("finish the conversion");
-        assert_eq!(data_dir.identify().unwrap().map(|id| id.node), Some(owner.node));
-        assert!(data_dir.metadata_path("other").exists());
-    }
-
-    #[test]
-    fn a_backup_is_restored_where_a_node_has_only_waited_for_its_cluster() {
-        let settings = settings(&DataDir::in_memory());
-        identity::announce_id(&settings).expect("announce an id");
-        Restore::begin(&settings).expect("begin a restore");
-    }
-
-    #[test]
-    fn a_conversion_does_not_take_over_files_that_it_would_delete() {
-        let data_dir = DataDir::in_memory();
-        data_dir.part(SNAPSHOTS).unwrap().create("backup.db").unwrap();
-        assert!(Restore::convert(&settings(&data_dir)).is_err());
-        assert_eq!(data_dir.pending_operation().expect("read the directory"), None);
     }
 
     #[test]
@@ -1058,46 +647,6 @@ mod tests {
                     assert!(is_new, "seed {seed}");
                     break;
                 }
-            }
-        }
-    }
-
-    #[test]
-    fn any_flipped_bit_or_truncation_of_a_metadata_file_is_damage() {
-        let data_dir = DataDir::in_memory();
-        let value = (1234, "two\nlines".to_owned());
-        data_dir.write_metadata("note", &value).unwrap();
-        assert_eq!(data_dir.read_metadata("note").unwrap(), Some(value));
-
-        let files = data_dir.member_files().unwrap();
-        let intact = read_file(&*files, "note").unwrap().unwrap();
-        for bit in 0..8 * intact.len() {
-            let mut flipped = intact.to_vec();
-            flipped[bit / 8] ^= 1 << (bit % 8);
-            for damaged in [&flipped[..], &intact[..bit / 8]] {
-                replace_file(&*files, "note", "new", damaged).unwrap();
-                let error = data_dir.read_metadata::<(u32, String)>("note").unwrap_err();
-                assert!(error.is_damage(), "{error}");
-            }
-        }
-    }
-
-    #[test]
-    fn a_note_that_a_start_has_read_survives_a_power_loss() {
-        for seed in 0..20 {
-            for operation in 1.. {
-                let files = SimFiles::new(seed);
-                files.crash_at(Some(operation));
-                if DataDir::new(files.clone()).write_metadata("note", &"text").is_ok() {
-                    break;
-                }
-
-                let files = files.restart(Outage::Kill);
-                let data_dir = DataDir::new(files.clone());
-                data_dir.sync_metadata().unwrap();
-                let read = data_dir.read_metadata::<String>("note").unwrap();
-                let left = DataDir::new(files.restart(Outage::PowerLoss)).read_metadata("note");
-                assert_eq!(left.unwrap(), read, "seed {seed}, operation {operation}");
             }
         }
     }

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A node needs no credential if the peer port has verified its certificate, or if the cluster
-//! [expects it](balsa_raft_driver::join::is_stranger).
+//! [expects it](crate::joining::is_stranger).
 
 use std::sync::Arc;
 use std::time::Duration;

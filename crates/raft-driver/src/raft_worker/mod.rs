@@ -14,35 +14,33 @@
 //! A leader proposes a client's write. The core returns the entry's position in the log, and the
 //! apply worker responds to the client once that entry is applied.
 //!
-//! A follower gives the write an id and forwards it to the leader, which stores the id in the
-//! entry. The follower responds to the client when its own state machine applies that entry. The
-//! client can therefore read its own write on the follower (docs/rules.md, rule 11).
-//!
-//! A write is forwarded only once, since the leader may have accepted a write that seems lost. The
-//! write names a term, and only that term's leader accepts it. If an entry of a later term is
-//! applied first, the write will never be applied, and the caller may safely retry.
+//! A follower forwards the write to the leader; see `forwarding.rs`.
 //!
 //! # Without the state machine
 //!
 //! This worker responds to [`RequestBody::ReadLog`] and [`RequestBody::Commit`] itself, so they
 //! work while the apply worker is stalled.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod forwarding;
+mod pending;
+mod storage_ids;
+
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use balsa_raft_core::{
-    Body, Change, Effect, Effects, Event, IgnoreReason, Incarnation, Index, LeaveMode, LogId,
-    Membership, Message, NodeId, Proposal, Raft, Rejection, Reply, RequestId, RoleName, Round,
-    Status, Step, StopReason, Term, Ticket, Time, planted,
+    Body, Effect, Effects, Event, IgnoreReason, Incarnation, Index, LogId, Membership, Message,
+    NodeId, Proposal, Raft, Rejection, Reply, RoleName, Round, Status, StopReason, Term, Ticket,
+    Time, planted,
 };
-use balsa_raft_net::{
-    ForwardRejection, Frame, FrameBody, HandshakeError, TermLeader, TransportEvent,
-};
+use balsa_raft_net::{Frame, FrameBody, HandshakeError, TermLeader, TransportEvent};
 use balsa_raft_storage::Validator;
-use bytes::Bytes;
 
+use self::forwarding::{ReceivedForwards, respond_to_peer};
+use self::pending::{PendingRequest, PendingRequests};
+use self::storage_ids::StorageIds;
 use crate::config::DriverConfig;
 use crate::queues::{ApplyItem, FetchItem, Notice, Output, RaftInbox, WaitTarget};
 use crate::request::{
@@ -319,55 +317,6 @@ impl RaftWorker {
         true
     }
 
-    /// Rejects the forwarded writes that this node must not propose, and returns the rest.
-    ///
-    /// A write is rejected if it was meant for the leader of another term, if its sender is a read
-    /// replica whose log may have diverged, or if it cannot be decoded. Call this after handling
-    /// all messages of a run, since they can change the term.
-    fn check_forwarded<R>(
-        &mut self,
-        now: Time,
-        forwarded: Vec<(Term, Proposal)>,
-        out: &mut Output<R>,
-    ) -> Vec<Proposal> {
-        let mut proposals = Vec::with_capacity(forwarded.len());
-        for (term, proposal) in forwarded {
-            let Proposal { format, payload, request, .. } = &proposal;
-            let is_doubtful = request.is_some_and(|id| self.raft.doubts_history_of(id.node));
-            let reason = if term != self.term || is_doubtful {
-                Rejection::NotLeader
-            } else if !self.validator.knows_format(*format)
-                || !self.validator.can_decode(*format, payload)
-            {
-                Rejection::UnknownFormat
-            } else {
-                proposals.push(proposal);
-                continue;
-            };
-            let reply = Reply::Rejected { reason, leader: self.leader };
-            self.on_reply(now, proposal.ticket, reply, out);
-        }
-        proposals
-    }
-
-    /// Handles the leader's rejection of a forwarded write. An acceptance needs no handling: the
-    /// client gets its response when the entry is applied.
-    fn on_forward_rejected<R>(
-        &mut self,
-        from: NodeId,
-        request: RequestId,
-        reason: ForwardRejection,
-        out: &mut Output<R>,
-    ) {
-        if (request.node, request.incarnation) != self.own {
-            ignore(from, IgnoreReason::Stale, out);
-            return;
-        }
-        let ticket = Ticket(request.counter);
-        let reason = rejection_of(reason);
-        out.apply.push(ApplyItem::ForwardRejected { ticket, reason });
-    }
-
     /// Handles all queued requests. Local and forwarded commands are proposed as one batch, so that
     /// they share one log write and one fsync. The reads are passed to the core as one batch too.
     fn handle_requests<R>(
@@ -465,25 +414,6 @@ impl RaftWorker {
         if !proposals.is_empty() {
             self.step(now, Event::Propose(proposals), out);
         }
-    }
-
-    /// Forwards a write to the leader. The write is never resent (docs/rules.md, rule 11). The
-    /// client is registered with the apply worker before the write is sent, so the entry cannot be
-    /// applied before the client waits for it.
-    fn forward<R>(&mut self, client: Waiter, format: u8, payload: Bytes, out: &mut Output<R>) {
-        // While this node applies no entries, it would never learn the outcome of the write. So
-        // reject the write, which lets the client retry safely.
-        let Some(leader) = self.leader.filter(|_| !self.raft.is_apply_paused()) else {
-            let error = RequestError::Rejected(RejectReason::NoLeader);
-            self.requests.remove_deadline(client.ticket);
-            out.outgoing.responses.push(client.respond(Err(error)));
-            return;
-        };
-        let (node, incarnation) = self.own;
-        let request = RequestId { node, incarnation, counter: client.ticket.0 };
-        out.apply.push(ApplyItem::Await(client, WaitTarget::Forwarded(self.term)));
-        let body = FrameBody::Forward { term: self.term, request, format, payload };
-        out.outgoing.frames.push((leader, Frame::new(body)));
     }
 
     /// Responds to the [`RequestBody::Commit`] requests whose entries are committed.
@@ -707,301 +637,4 @@ impl fmt::Debug for RaftWorker {
 
 fn ignore<R>(from: NodeId, reason: IgnoreReason, out: &mut Output<R>) {
     out.outgoing.notices.push(Notice::Ignored { from: Some(from), reason });
-}
-
-/// Tells a peer that its forwarded write was rejected. An accepted write needs no response, since
-/// the peer applies the entry itself.
-fn respond_to_peer<R>(peer: NodeId, request: RequestId, reply: &Reply, out: &mut Output<R>) {
-    let Reply::Rejected { reason, .. } = *reply else { return };
-    let reason = ForwardRejection::from_rejection(reason)
-        .expect("each rejection of a proposal can be sent to a peer");
-    out.outgoing.frames.push((peer, Frame::new(FrameBody::ForwardRejected { request, reason })));
-}
-
-/// Converts the leader's rejection of a forwarded write into the reason that the client is given.
-fn rejection_of(rejection: ForwardRejection) -> Rejection {
-    match rejection {
-        ForwardRejection::NotLeader => Rejection::NotLeader,
-        ForwardRejection::LeadershipLost => Rejection::LeadershipLost,
-        ForwardRejection::Transferring => Rejection::Transferring,
-        ForwardRejection::Overloaded => Rejection::Overloaded,
-        ForwardRejection::UnknownFormat => Rejection::UnknownFormat,
-    }
-}
-
-/// The requests awaiting the core's reply, and the deadlines of all client requests, including
-/// those that wait at the apply worker.
-///
-/// A ticket is never reused while the process runs. The ticket of a forwarded write can therefore
-/// also serve as the write's id in the log entry ([`RequestId::counter`]).
-#[derive(Debug, Default)]
-struct PendingRequests {
-    last_ticket: u64,
-    pending: BTreeMap<Ticket, PendingRequest>,
-    deadlines: BTreeMap<Ticket, (Time, Timeout)>,
-    by_deadline: BTreeSet<(Time, Ticket)>,
-}
-
-/// A request that waits for the core's reply. The variant says who made the request and why.
-#[derive(Debug)]
-enum PendingRequest {
-    /// A client's write or membership change, which waits to be appended to the log.
-    Entry(Waiter),
-    /// A client's read, which waits for its read index.
-    Read(Waiter),
-    /// A client's [`RequestBody::ReadLog`], which asks for the committed entries that follow the
-    /// given index.
-    ReadLog(Waiter, Index),
-    /// A client's batch of commands, which is answered as soon as it is committed.
-    Commit(Waiter),
-    /// A client's leadership transfer.
-    Transfer(Waiter),
-    /// A write that a peer forwarded.
-    Forwarded(NodeId, RequestId),
-    /// This worker's membership change that records storage ids.
-    StorageIds,
-}
-
-impl PendingRequests {
-    /// A new ticket.
-    fn next_ticket(&mut self) -> Ticket {
-        self.last_ticket += 1;
-        Ticket(self.last_ticket)
-    }
-
-    /// Adds a request, before it is passed to the core.
-    fn add(&mut self, ticket: Ticket, request: PendingRequest) {
-        let before = self.pending.insert(ticket, request);
-        assert!(before.is_none(), "request {ticket} was already made");
-    }
-
-    /// Removes a completed request; `None` if it has already expired.
-    fn take(&mut self, ticket: Ticket) -> Option<PendingRequest> {
-        self.pending.remove(&ticket)
-    }
-
-    /// Sets the deadline of a client's request.
-    fn set_deadline(&mut self, ticket: Ticket, deadline: Time, timeout: Timeout) {
-        self.deadlines.insert(ticket, (deadline, timeout));
-        self.by_deadline.insert((deadline, ticket));
-    }
-
-    /// Removes the deadline of a completed request.
-    fn remove_deadline(&mut self, ticket: Ticket) {
-        if let Some((deadline, _)) = self.deadlines.remove(&ticket) {
-            self.by_deadline.remove(&(deadline, ticket));
-        }
-    }
-
-    /// The earliest deadline.
-    fn next_deadline(&self) -> Time {
-        self.by_deadline.first().map_or(Time::NEVER, |(deadline, _)| *deadline)
-    }
-
-    /// Removes an expired deadline, and returns its request's ticket.
-    fn take_expired(&mut self, now: Time) -> Option<(Ticket, Timeout)> {
-        let (deadline, ticket) = *self.by_deadline.first()?;
-        if deadline > now {
-            return None;
-        }
-        let (_, timeout) = self.deadlines[&ticket];
-        self.remove_deadline(ticket);
-        Some((ticket, timeout))
-    }
-
-    /// Removes all requests.
-    fn take_all(&mut self) -> Vec<PendingRequest> {
-        self.deadlines.clear();
-        self.by_deadline.clear();
-        std::mem::take(&mut self.pending).into_values().collect()
-    }
-}
-
-/// How many past processes (incarnations) of each peer the leader keeps track of, to recognize
-/// duplicates of forwarded writes.
-const REMEMBERED_INCARNATIONS: usize = 16;
-
-/// Deduplicates forwarded writes.
-///
-/// Each peer process numbers the writes that it forwards, and sends them in order. This type
-/// remembers the last number received from each process. A write with that number or a lower one is
-/// a duplicate, and accepting it would apply the write twice.
-///
-/// The number is kept even if the transport reports that the process has exited. The report may be
-/// wrong, or may arrive before the last frames from that process.
-#[derive(Debug, Default)]
-struct ReceivedForwards {
-    /// For each peer, the newest incarnation comes first.
-    last: BTreeMap<NodeId, VecDeque<(Incarnation, u64)>>,
-}
-
-impl ReceivedForwards {
-    /// Records the number of this write. Returns whether to accept the write.
-    fn accept(&mut self, from: NodeId, incarnation: Incarnation, id: RequestId) -> bool {
-        if (id.node, id.incarnation) != (from, incarnation) {
-            return false;
-        }
-
-        let known = self.last.entry(from).or_default();
-        let position = known.iter().position(|(other, _)| *other == incarnation);
-        if position.is_none() {
-            known.push_front((incarnation, 0));
-            known.truncate(REMEMBERED_INCARNATIONS);
-        }
-
-        let (_, last) = &mut known[position.unwrap_or(0)];
-        let is_new = id.counter > *last;
-        *last = id.counter.max(*last);
-        is_new
-    }
-}
-
-/// The ids of the members' data directories, which the leader records in the membership.
-///
-/// A member whose disk was wiped has lost its votes and entries, and must not rejoin under its old
-/// node id (docs/rules.md, rule 13). The leader therefore records each member's storage id when it
-/// first learns it. From then on, the handshake rejects the member if it has a different directory.
-#[derive(Debug, Default)]
-struct StorageIds {
-    known: BTreeMap<NodeId, u64>,
-    /// One membership change step for each storage id that this node knows and that is not in the
-    /// membership yet.
-    unrecorded: Vec<Step>,
-    /// A change was proposed, and the core has not replied yet.
-    is_proposed: bool,
-    /// When to retry after the core has rejected the change. The retry happens earlier if the
-    /// commit index advances.
-    retry_at: Time,
-    /// The commit index when the last change was proposed. Once the commit index exceeds this
-    /// index, a rejected change is retried without waiting for `retry_at`.
-    proposed_at: Index,
-}
-
-impl StorageIds {
-    /// Adds the storage id of a member, which may be this node.
-    ///
-    /// If a different id is already known for the member, the member's directory was wiped in the
-    /// meantime. The first id is kept. Once it is recorded in the membership, handshakes with the
-    /// wiped member fail.
-    fn learn(&mut self, node: NodeId, id: u64, membership: &Membership) {
-        self.known.entry(node).or_insert(id);
-        self.update_unrecorded(membership);
-    }
-
-    /// Recomputes `unrecorded`, the storage ids that are known but not in the membership yet.
-    fn update_unrecorded(&mut self, membership: &Membership) {
-        let missing = |node: &NodeId| {
-            membership.members.get(node).is_some_and(|member| member.storage_id.is_none())
-        };
-        let unrecorded = self.known.iter().filter(|(node, _)| missing(node));
-        let step = |(id, storage_id): (&NodeId, &u64)| Step::SetStorage {
-            id: *id,
-            storage_id: *storage_id,
-        };
-        self.unrecorded =
-            if membership.is_joint() { Vec::new() } else { unrecorded.map(step).collect() };
-    }
-
-    /// Returns the change that a leader must propose now, if any. The caller proposes it
-    /// immediately.
-    ///
-    /// The core rejects a new leader's first attempt, because the leader has not committed an entry
-    /// yet. The change is retried right after that commit, without a backoff, because recording the
-    /// ids is urgent. Without them, a member cannot tell its real peers from peers that were wiped
-    /// and have bootstrapped a new cluster.
-    fn take_change(&mut self, now: Time, commit: Index) -> Option<Change> {
-        let is_due = now >= self.retry_at || commit > self.proposed_at;
-        if self.unrecorded.is_empty() || self.is_proposed || !is_due {
-            return None;
-        }
-
-        self.is_proposed = true;
-        self.proposed_at = commit;
-        Some(Change::Steps { steps: self.unrecorded.clone(), leave: LeaveMode::Auto })
-    }
-
-    /// Records that the core has accepted or rejected the proposed change. Storage ids that are
-    /// still missing are proposed again at `retry_at`, or earlier if the commit index advances.
-    fn on_reply(&mut self, retry_at: Time) {
-        self.is_proposed = false;
-        self.retry_at = retry_at;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn requests_expire_in_deadline_order_unless_completed() {
-        let mut requests = PendingRequests::default();
-        let first = requests.next_ticket();
-        let second = requests.next_ticket();
-        let third = requests.next_ticket();
-        let error = RequestError::Rejected(RejectReason::TimedOut);
-        let timeout = Timeout { call: crate::request::CallId(1), error };
-        requests.set_deadline(first, Time(30), timeout);
-        requests.set_deadline(second, Time(10), timeout);
-        requests.set_deadline(third, Time(20), timeout);
-        assert_eq!(requests.next_deadline(), Time(10));
-        assert_eq!(requests.take_expired(Time(9)), None);
-        requests.remove_deadline(third);
-        assert_eq!(requests.take_expired(Time(30)), Some((second, timeout)));
-        assert_eq!(requests.take_expired(Time(30)), Some((first, timeout)));
-        assert_eq!(requests.take_expired(Time(30)), None);
-        assert_eq!(requests.next_deadline(), Time::NEVER);
-    }
-
-    #[test]
-    fn a_forwarded_write_is_accepted_once_and_only_from_the_node_in_its_id() {
-        let mut forwards = ReceivedForwards::default();
-        let node = NodeId(2);
-        let incarnation = Incarnation(7);
-        let id = |counter| RequestId { node, incarnation, counter };
-        assert!(forwards.accept(node, incarnation, id(3)));
-        assert!(!forwards.accept(node, incarnation, id(3)), "a repeat");
-        assert!(!forwards.accept(node, incarnation, id(2)), "a late repeat");
-        assert!(!forwards.accept(NodeId(3), incarnation, id(4)), "of another node");
-        assert!(!forwards.accept(node, Incarnation(8), id(4)), "of another process");
-        assert!(forwards.accept(node, incarnation, id(4)));
-    }
-
-    #[test]
-    fn duplicates_are_recognized_for_a_bounded_number_of_restarts() {
-        let mut forwards = ReceivedForwards::default();
-        let node = NodeId(2);
-        let mut accept = |number| {
-            let incarnation = Incarnation(number);
-            forwards.accept(node, incarnation, RequestId { node, incarnation, counter: 1 })
-        };
-
-        assert!((1..=100).all(&mut accept));
-        assert!(!(90..=100).any(accept));
-        assert_eq!(forwards.last[&node].len(), REMEMBERED_INCARNATIONS);
-    }
-
-    #[test]
-    fn unrecorded_storage_ids_are_proposed_again_only_after_a_reply() {
-        let mut membership = Membership::from_voters([NodeId(1), NodeId(2)]);
-        let mut ids = StorageIds::default();
-        assert_eq!(ids.take_change(Time(0), Index(0)), None);
-        ids.learn(NodeId(2), 22, &membership);
-        ids.learn(NodeId(2), 23, &membership);
-        ids.learn(NodeId(9), 99, &membership);
-        let step = Step::SetStorage { id: NodeId(2), storage_id: 22 };
-        let change = Change::Steps { steps: vec![step], leave: LeaveMode::Auto };
-        assert_eq!(
-            ids.take_change(Time(0), Index(0)),
-            Some(change.clone()),
-            "the first id, and none of a non-member"
-        );
-        assert_eq!(ids.take_change(Time(0), Index(0)), None, "a reply is pending");
-        ids.on_reply(Time(5));
-        assert_eq!(ids.take_change(Time(4), Index(0)), None);
-        assert_eq!(ids.take_change(Time(5), Index(0)), Some(change.clone()));
-        ids.on_reply(Time(6));
-        membership = membership.changed(&change).expect("apply membership change");
-        ids.update_unrecorded(&membership);
-        assert_eq!(ids.take_change(Time(6), Index(0)), None);
-    }
 }
