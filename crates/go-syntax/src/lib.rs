@@ -2,7 +2,7 @@
 //!
 //! etcd and etcdctl are written in Go. Their numbers, booleans, durations and quoted strings follow
 //! Go's rules, and scripts and configuration files depend on them. `balsa` and `kvctl` both use
-//! this crate to accept the same values.
+//! this crate to accept the same values, and to draw the same tables.
 //!
 //! ```
 //! use std::time::Duration;
@@ -20,12 +20,14 @@
 mod duration;
 mod number;
 mod string;
+mod table;
 
 use std::{error, fmt};
 
 pub use duration::{format_duration, parse_duration, parse_signed_duration};
 pub use number::{parse_bool, parse_flag_int, parse_flag_uint, parse_int, parse_uint};
 pub use string::{escape_hex, quote, unquote};
+pub use table::table;
 
 /// The error for a text that cannot be parsed. Its message is the same as Go's.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -40,15 +40,11 @@ use tower_service::Service;
 use crate::call::{Call, CallError, CallObserver};
 use crate::clients::{ClientConnection, ClientRegistry};
 use crate::socket::Socket;
-use crate::table::{ConnectionTable, Slot};
+use crate::table::{ConnectionTable, HTTP1_BUFFER_BYTES, Slot};
 use crate::{http2, quote};
 
 /// The idle time before the first TCP keepalive probe, and the interval between probes.
 const TCP_KEEPALIVE: Duration = Duration::from_secs(15);
-
-/// The maximum size of an HTTP/1 connection's read buffer and of its write buffer, in bytes. This
-/// also limits the size of a request's headers.
-pub(crate) const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
 /// How long requests are still served after the client has closed its side.
 const HANG_UP_GRACE: Duration = Duration::from_secs(1);

@@ -37,7 +37,10 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::clients::ClientConnection;
-use crate::server::HTTP1_BUFFER_BYTES;
+
+/// The maximum size of an HTTP/1 connection's read buffer and of its write buffer, in bytes. This
+/// also limits the size of a request's headers.
+pub(crate) const HTTP1_BUFFER_BYTES: usize = 64 << 10;
 
 /// The resident memory of a connection without traffic, in bytes, as measured with jemalloc.
 ///

@@ -33,6 +33,9 @@ pub use crate::membership::{ChangePolicy, InitialMember};
 pub use crate::space::DiskReserve;
 pub use crate::workers::Observer;
 
+/// The peer URL of a node that was given none, as in etcd.
+pub(crate) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
+
 /// The default cluster token, the same as etcd's.
 pub(crate) const DEFAULT_TOKEN: &str = "etcd-cluster";
 
@@ -402,7 +405,7 @@ impl NetworkConfig {
     /// Returns an in-process transport that reaches no other node, which suffices for a cluster of
     /// one.
     pub(crate) fn default_transport(&self) -> Arc<dyn Transport> {
-        LocalNetwork::default().transport(crate::settings::DEFAULT_PEER_URL)
+        LocalNetwork::default().transport(DEFAULT_PEER_URL)
     }
 }
 

@@ -22,8 +22,7 @@ use balsa_raft_storage::StorageError;
 use serde::{Deserialize, Serialize};
 
 use crate::config::DEFAULT_TOKEN;
-use crate::damage::{DAMAGED, unless_damaged};
-use crate::directory::{DataDir, PendingOperation};
+use crate::directory::{DAMAGED, DataDir, PendingOperation, unless_damaged};
 use crate::error::StartError;
 use crate::settings::Settings;
 use crate::watermark;

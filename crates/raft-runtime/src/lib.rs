@@ -67,6 +67,7 @@ pub use replica::{FormatVersions, MemberRecords, NotReady, RETRY_BACKOFF, Replic
 pub use restore_guard::PendingRestore;
 pub use runtime::{NodeRuntime, READ_THREADS};
 // Exported for the API server, which runs on a tokio runtime of its own.
+pub use environment::yield_now;
 #[doc(hidden)]
 pub use runtime::OwnedRuntime;
 pub use settings::{SettingNames, Settings};
@@ -77,7 +78,6 @@ pub use start::{
 pub use telemetry::Trace;
 pub use workers::{
     CallError, Guard, Leadership, NoopObserver, Observer, WorkerHandle, WorkerSet, panic_message,
-    yield_now,
 };
 
 // The crates whose types appear in this crate's signatures.

@@ -31,16 +31,12 @@ use balsa_raft_storage::StorageError;
 use balsa_raft_storage::files::OsFiles;
 use serde::{Deserialize, Serialize};
 
-use crate::damage::unless_damaged;
-use crate::directory::{DataDir, read_value, write_value};
+use crate::directory::{APPROVAL, ATTEMPT, DataDir, read_value, unless_damaged, write_value};
 use crate::environment::Environment;
 use crate::error::StartError;
 use crate::membership::short_hash;
 use crate::settings::{SettingNames, Settings};
 use crate::start::Availability;
-
-pub(crate) const ATTEMPT: &str = "restore";
-pub(crate) const APPROVAL: &str = "restore-approved";
 
 /// How many bytes at the end of a backup include its checksum.
 const TRAILER_BYTES: u64 = 32;

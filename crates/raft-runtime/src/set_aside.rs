@@ -18,8 +18,7 @@ use balsa_raft_net::{JoinRequest, Lineage};
 use balsa_raft_storage::StorageError;
 use balsa_raft_storage::files::Files;
 
-use crate::damage::DAMAGED;
-use crate::directory::{DIVERGED, DataDir, LOG, MEMBER, REMOVED, SET_ASIDE};
+use crate::directory::{DAMAGED, DIVERGED, DataDir, LOG, MEMBER, REMOVED, SET_ASIDE};
 use crate::identity::{self, Record};
 use crate::settings::Settings;
 use crate::space::DiskReserve;

@@ -8,14 +8,15 @@ use std::time::Duration;
 use balsa_raft_core::{Config, Incarnation, NodeId, SnapshotMeta};
 use balsa_raft_net::{Application, PeerAddress, PeerClient, Transport};
 
-use crate::config::{ClusterConfig, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig};
-use crate::directory::{DataDir, MEMBER, Owner};
+use crate::config::{
+    ClusterConfig, DEFAULT_PEER_URL, NetworkConfig, RaftConfig, RuntimeConfig, StorageConfig,
+};
+use crate::directory::{APPROVAL, DataDir, MEMBER, Owner};
 use crate::environment::BoxFuture;
 use crate::environment::Executor;
 use crate::error::{ConfigError, ForceError, StartError};
 use crate::joining::credential::JoinCredential;
 use crate::membership::{self, InitialMember};
-use crate::restore_guard::APPROVAL;
 use crate::runtime::NodeRuntime;
 use crate::start::{self, InitialState, OpenedNode};
 
@@ -25,9 +26,6 @@ use crate::start::{self, InitialState, OpenedNode};
 /// While its writes are faster than this, the node applies only entries that are durable in its own
 /// log. That delays its clients by at most two log writes.
 const SLOW_WRITE: Duration = Duration::from_millis(10);
-
-/// The peer URL of a node that was given none, as in etcd.
-pub(crate) const DEFAULT_PEER_URL: &str = "http://localhost:2380";
 
 /// The settings of a node: the user's [configuration](crate::config), and the values that the
 /// application supplies.

@@ -10,8 +10,7 @@ use balsa_raft_net::TermLeader;
 use balsa_raft_storage::StorageError;
 use serde::{Deserialize, Serialize};
 
-use crate::damage::unless_damaged;
-use crate::directory::DataDir;
+use crate::directory::{DataDir, unless_damaged};
 use crate::environment::{Executor, watch};
 use crate::opened_directory::OpenedDirectory;
 

@@ -18,8 +18,7 @@ use balsa_raft_core::{Index, Status};
 use balsa_raft_storage::StorageError;
 use serde::{Deserialize, Serialize};
 
-use crate::damage::unless_damaged;
-use crate::directory::DataDir;
+use crate::directory::{DataDir, unless_damaged};
 use crate::opened_directory::OpenedDirectory;
 use crate::replica::ReplicaHandle;
 

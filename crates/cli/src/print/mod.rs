@@ -5,9 +5,9 @@ mod json;
 mod simple;
 mod table;
 
+pub(crate) use balsa_go_syntax::table;
 pub(crate) use balsa_health::format_size;
 pub(crate) use simple::{permitted_keys, unhealthy};
-pub(crate) use table::table;
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! The `table` format, for lists of members and endpoints.
 //!
-//! Headings are centred and cells are right-aligned. The `simple` format uses the same rows.
+//! The `simple` format uses the same rows.
 
-use balsa_go_syntax::format_duration;
+use balsa_go_syntax::{format_duration, table};
 use balsa_proto::etcdserverpb::{HashKvResponse, Member, MemberListResponse, StatusResponse};
 
 use super::{Health, Response};
@@ -17,39 +17,6 @@ pub(crate) fn render(response: &Response) -> Option<String> {
         Response::Hash(list) => Some(table(&HASHES, &hashes(list))),
         _ => None,
     }
-}
-
-/// Draws a table. Every row has a cell for each heading.
-pub(crate) fn table(headings: &[&str], rows: &[Vec<String>]) -> String {
-    let widths: Vec<usize> = headings
-        .iter()
-        .enumerate()
-        .map(|(column, heading)| {
-            let cells = rows.iter().map(|row| row[column].chars().count());
-            cells.chain([heading.chars().count()]).max().unwrap_or(0)
-        })
-        .collect();
-
-    let mut text = border(&widths, "┌", "┬", "┐");
-    text += &row(headings.iter().zip(&widths).map(|(heading, width)| format!("{heading:^width$}")));
-    if !rows.is_empty() {
-        text += &border(&widths, "├", "┼", "┤");
-    }
-    for cells in rows {
-        text += &row(cells.iter().zip(&widths).map(|(cell, width)| format!("{cell:>width$}")));
-    }
-
-    text + &border(&widths, "└", "┴", "┘")
-}
-
-fn border(widths: &[usize], left: &str, between: &str, right: &str) -> String {
-    let lines: Vec<String> = widths.iter().map(|width| "─".repeat(width + 2)).collect();
-    format!("{left}{}{right}\n", lines.join(between))
-}
-
-fn row(cells: impl Iterator<Item = String>) -> String {
-    let cells: Vec<String> = cells.collect();
-    format!("│ {} │\n", cells.join(" │ "))
 }
 
 /// Headings of [`members`].

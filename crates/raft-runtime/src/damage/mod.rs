@@ -25,7 +25,7 @@ use balsa_raft_driver::queues::Notice;
 use balsa_raft_storage::StorageError;
 use tokio::time::Instant;
 
-use crate::directory::DataDir;
+use crate::directory::{DAMAGED, DataDir, unless_damaged};
 use crate::environment::{Environment, watch};
 use crate::opened_directory::OpenedDirectory;
 use crate::settings::Settings;
@@ -39,9 +39,6 @@ pub(crate) use replacement::{
 };
 pub(crate) use scrub::Scrub;
 
-/// The name of the file that marks a member as damaged. It holds when the damage was first found,
-/// and a description.
-pub(crate) const DAMAGED: &str = "damaged";
 /// The name of the file that holds the time of the last repair that has burdened other members: a
 /// copy of the leader's state, or a replacement.
 const REPAIRED: &str = "repaired";
@@ -256,15 +253,6 @@ fn last_repair(data_dir: &DataDir) -> Result<Option<Duration>, StorageError> {
 /// Whether damage was found within [`PROBATION`] of the last repair, which suggests a failing disk.
 fn has_returned(repaired_at: Option<Duration>, found_at: Duration) -> bool {
     repaired_at.is_some_and(|at| found_at.saturating_sub(at) < PROBATION)
-}
-
-pub(crate) fn unless_damaged<T>(
-    read: Result<Option<T>, StorageError>,
-) -> Result<Option<T>, StorageError> {
-    match read {
-        Err(error) if error.is_damage() => Ok(None),
-        read => read,
-    }
 }
 
 fn unix_time(environment: &Environment) -> Duration {

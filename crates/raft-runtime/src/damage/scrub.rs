@@ -32,7 +32,8 @@ use serde::{Deserialize, Serialize};
 
 use super::file_check::{self, FileLister, MemberFiles};
 use super::machine::Event;
-use super::{DamageMonitor, Part, unless_damaged};
+use super::{DamageMonitor, Part};
+use crate::directory::unless_damaged;
 use crate::environment::Executor;
 use crate::replica::NodeObserver;
 use crate::settings::Settings;

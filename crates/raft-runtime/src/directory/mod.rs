@@ -48,11 +48,17 @@ use serde::{Deserialize, Serialize};
 
 use self::metadata::{read_text, unfinished_metadata, write_line};
 use crate::identity::{self, Record, Stage};
-use crate::restore_guard::{APPROVAL, ATTEMPT};
 use crate::space::DiskReserve;
 
 pub(crate) use metadata::{checked_text, read_value, write_value};
 pub use restore::{Origin, Restore};
+
+/// The name of the file that marks a member as damaged. It holds when the damage was first found,
+/// and a description.
+pub(crate) const DAMAGED: &str = "damaged";
+/// The names of the files that record a restore from a backup, and its approval.
+pub(crate) const ATTEMPT: &str = "restore";
+pub(crate) const APPROVAL: &str = "restore-approved";
 
 pub(crate) const MEMBER: &str = "member";
 pub(crate) const SET_ASIDE: &str = "member.damaged";
@@ -563,6 +569,16 @@ impl DataDir {
 /// The path of a file in `member`, relative to the data directory.
 fn member(name: &str) -> String {
     format!("{MEMBER}/{name}")
+}
+
+/// Treats a damaged file as a missing one.
+pub(crate) fn unless_damaged<T>(
+    read: Result<Option<T>, StorageError>,
+) -> Result<Option<T>, StorageError> {
+    match read {
+        Err(error) if error.is_damage() => Ok(None),
+        read => read,
+    }
 }
 
 #[cfg(test)]

@@ -265,7 +265,7 @@ impl Executor {
             if !has_elapsed.await {
                 // The runtime has shut down. Yield, so that a task that sleeps in a loop does not
                 // spin without ever being cancellable.
-                crate::yield_now().await;
+                yield_now().await;
             }
         }
     }
@@ -288,4 +288,17 @@ impl Executor {
             process.tasks.add(task());
         }
     }
+}
+
+/// Yields once to the other ready tasks on this thread, in any async runtime.
+pub async fn yield_now() {
+    let mut have_run = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut have_run, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

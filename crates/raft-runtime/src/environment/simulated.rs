@@ -14,8 +14,8 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{AbortHandle, JoinHandle};
 use tokio::time::{Instant, sleep_until};
 
+use super::yield_now;
 use super::{BoxFuture, Environment};
-use crate::workers::yield_now;
 
 /// One run of a program in a deterministic simulation, from its start to its crash. Clones are
 /// handles to the same process.

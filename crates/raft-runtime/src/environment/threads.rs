@@ -15,8 +15,8 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::Environment;
+use super::yield_now;
 use crate::telemetry::MemberSpan;
-use crate::workers::yield_now;
 
 /// The minimum time for which a simulated loop parks, equal to the resolution of tokio's timers.
 ///

@@ -6,10 +6,11 @@ use balsa_raft_core::{Membership, NodeId};
 
 use super::open::Member;
 use super::sole_voter::is_sole_voter;
+use crate::config::DEFAULT_PEER_URL;
 use crate::error::ConfigError;
 use crate::membership::{self, rules};
 use crate::replica::{RETRY_BACKOFF, ReplicaHandle};
-use crate::settings::{DEFAULT_PEER_URL, Settings};
+use crate::settings::Settings;
 
 /// Returns whether the node must record its new address in the membership.
 ///

@@ -18,6 +18,7 @@ use super::lost_tail::{self, LogEnd, LogRequest};
 use super::port::PeerPort;
 use super::rejoin::{self, Instance};
 use super::{OpenedNode, address, checks, force_new_cluster, initial_members, join, sole_voter};
+use crate::config::DEFAULT_PEER_URL;
 use crate::damage::{DamageMonitor, Part, Replacement, peers_of_replaced_member};
 use crate::directory::{Origin, Owner};
 use crate::error::{ConfigError, ForceError, StartError};
@@ -25,7 +26,7 @@ use crate::identity::{self, ClusterRecord, Force, Record, Stage};
 use crate::membership::{self, InitialMember, peers, peers_of};
 use crate::runtime::NodeRuntime;
 use crate::set_aside::{self, Reason};
-use crate::settings::{DEFAULT_PEER_URL, Settings};
+use crate::settings::Settings;
 use crate::space;
 
 /// A member whose log is open.

@@ -15,8 +15,7 @@ use balsa_raft_net::NodeReport;
 use balsa_raft_storage::StorageError;
 
 use super::decision::{Deployment, Verdict};
-use crate::damage::unless_damaged;
-use crate::directory::DataDir;
+use crate::directory::{DataDir, unless_damaged};
 use crate::environment::Executor;
 use crate::error::StartError;
 use crate::joining::survey::{Survey, WaitLog, poll_interval};

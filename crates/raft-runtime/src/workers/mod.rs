@@ -20,9 +20,7 @@ mod traces;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
 use std::time::Duration;
 
 use balsa_raft_core::{Change, Event, Fitness, Index, LogId, NodeId, Raft, Rejection, Status};
@@ -40,7 +38,7 @@ use tokio::sync::oneshot;
 pub use context::{Leadership, panic_message};
 pub use observer::{NoopObserver, Observer};
 
-use crate::environment::{Environment, Thread, watch};
+use crate::environment::{Environment, Thread, watch, yield_now};
 use crate::error::NodeError;
 use context::{Clock, WorkerContext, WorkerThread, WorkerThreadHandle, start_raft_thread};
 
@@ -487,19 +485,6 @@ impl<R> Drop for WakeRaft<'_, R> {
     fn drop(&mut self) {
         self.0.wake(Worker::Raft);
     }
-}
-
-/// Yields once to the other ready tasks on this thread, in any async runtime.
-pub async fn yield_now() {
-    let mut have_run = false;
-    poll_fn(|context| {
-        if std::mem::replace(&mut have_run, true) {
-            return Poll::Ready(());
-        }
-        context.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 /// Waits for the end of a replica.

@@ -6,6 +6,8 @@ use std::fs::File;
 use std::sync::LazyLock;
 
 use balsa_backup::SnapshotFile;
+use balsa_go_syntax::table;
+use balsa_health::format_size;
 use balsa_kv_statemachine::backup::BackupStatus;
 use balsa_node::api::API_VERSION;
 
@@ -107,12 +109,19 @@ fn status(file: &str, values: &Values) -> Result<String, FlagError> {
 
     let BackupStatus { hash, revision, keys, bytes, version } =
         BackupStatus::read(database).map_err(|error| unreadable(&error))?;
-    let cells =
-        [format!("{hash:x}"), revision.to_string(), keys.to_string(), size(bytes), version.clone()];
+    let cells = [
+        format!("{hash:x}"),
+        revision.to_string(),
+        keys.to_string(),
+        format_size(bytes),
+        version.clone(),
+    ];
 
     Ok(match values.text(WRITE_OUT) {
         "simple" => format!("{}\n", cells.join(", ")),
-        "table" => table(&cells),
+        "table" => {
+            table(&["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"], &[cells.into()])
+        }
         "json" => {
             let version = serde_json::Value::from(version);
             format!(
@@ -125,26 +134,4 @@ fn status(file: &str, values: &Values) -> Result<String, FlagError> {
         ),
         _ => return Err(values.get(WRITE_OUT).invalid("it must be simple, json, table or fields")),
     })
-}
-
-fn table(cells: &[String; 5]) -> String {
-    const HEADINGS: [&str; 5] = ["HASH", "REVISION", "TOTAL KEYS", "TOTAL SIZE", "VERSION"];
-    let width = |column: usize| HEADINGS[column].len().max(cells[column].len());
-    let line = |[left, middle, right]: [&str; 3], cell: &dyn Fn(usize, usize) -> String| {
-        let cells: Vec<String> = (0..5).map(|column| cell(column, width(column))).collect();
-        format!("{left}{}{right}\n", cells.join(middle))
-    };
-    let rule = |corners| line(corners, &|_, width| "─".repeat(width + 2));
-    let headings = line(["│"; 3], &|column, width| format!(" {:^width$} ", HEADINGS[column]));
-    let row = line(["│"; 3], &|column, width| format!(" {:>width$} ", cells[column]));
-    [rule(["┌", "┬", "┐"]), headings, rule(["├", "┼", "┤"]), row, rule(["└", "┴", "┘"])].concat()
-}
-
-/// Formats a size in decimal units, such as `2.5 MB` or `25 MB`. The smallest unit is kB, since no
-/// database is smaller.
-fn size(bytes: u64) -> String {
-    let power = bytes.max(1000).ilog(1000).min(4);
-    let value = (bytes as f64 / 1000_f64.powi(power as i32) * 10.0).round() / 10.0;
-    let unit = ["kB", "MB", "GB", "TB"][power as usize - 1];
-    format!("{value:.0$} {unit}", usize::from(value < 10.0))
 }
