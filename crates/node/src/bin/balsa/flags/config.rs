@@ -515,7 +515,7 @@ mod tests {
             (&[("election-timeout", "60000")], "at most"),
             (&[("quota-backend-bytes", "2 pages")], "not a size"),
             (&[("memory-limit", "512")], "at least 128MiB"),
-            (&[("memory-limit", "512m")], "not a size"),
+            (&[("memory-limit", "half")], "not a size"),
             (&[("disk-reserve-bytes", "-1")], "out of range"),
             (&[("listen-client-urls", ",")], "a URL is required"),
             (&[("listen-metrics-urls", "https://127.0.0.1:1")], "it needs --cert-file"),
