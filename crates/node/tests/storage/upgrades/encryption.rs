@@ -51,7 +51,9 @@ async fn the_archive_of_every_release_is_encrypted_from_its_next_snapshot_on() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "builds the latest release; run by `make test-long`"]
 async fn a_recorder_of_the_latest_release_refuses_an_encrypted_archive() {
-    let cluster = Cluster::start(1, &["--root-password=secret", "--bcrypt-cost=4"]).await;
+    let mut cluster = Cluster::unstarted(1, &["--root-password=secret", "--bcrypt-cost=4"], &[]);
+    cluster.spawn().expect("start node");
+    cluster.wait_for_log(0, &["ready to serve client requests"]).await;
     write_key(&cluster);
     let recorder = with_key(&cluster, "record @/archive --poll-interval=100ms");
     until_blocking("a snapshot", || recorder.errors().contains("is complete"));
