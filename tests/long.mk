@@ -112,7 +112,7 @@ long-lints: doc-check proto-check
 
 doc-check:
 	RUSTDOC="$(CURDIR)/scripts/rustdoc-check" RUSTDOCFLAGS="-D warnings" \
-		cargo doc $(EVERYTHING) --no-deps --document-private-items
+		cargo doc $(EVERYTHING) --no-deps --keep-going --document-private-items
 
 proto-check:
 	rm -rf $(TARGET_DIR)/generated

@@ -110,7 +110,7 @@ pub enum ResponseOp {
     Txn(TxnResponse),
 }
 
-/// The response to a [`CompactRequest`](crate::CompactRequest).
+/// The response to a compaction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CompactResponse {
     /// The latest revision.

@@ -69,7 +69,7 @@ pub fn oldest(keys: KeyRange) -> RangeRequest {
 }
 
 /// Waits until all keys of the lock `name` that are older than `lock_key` are deleted. Then returns
-/// what [`read`] returns, because the key itself may have been deleted during the wait.
+/// what `read` returns, because the key itself may have been deleted during the wait.
 ///
 /// # Errors
 ///

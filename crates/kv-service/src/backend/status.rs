@@ -22,7 +22,7 @@ pub struct NodeStatus {
     pub role: RoleName,
     /// The leader, if known.
     pub leader: Option<NodeId>,
-    /// See [`Client::check_ready`].
+    /// See [`Backend::check_ready`](super::Backend::check_ready).
     pub is_ready: bool,
     /// The commit index, as far as this node knows it.
     pub commit: Index,
@@ -37,7 +37,7 @@ pub struct NodeStatus {
     /// etcd's `dbSize`: `db_bytes_in_use`, plus an estimate of what [`Maintenance::defragment`]
     /// would free.
     pub db_bytes: u64,
-    /// The logical size of the state, in bytes, which the [`Quota`] counts.
+    /// The logical size of the state, in bytes, which the [`Quota`](crate::Quota) counts.
     pub db_bytes_in_use: u64,
     /// Whether this node needs a snapshot from the leader to catch up, but has too little disk
     /// space to receive it. The node applies no entries until there is space.

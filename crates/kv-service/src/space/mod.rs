@@ -3,10 +3,10 @@
 //! Puts are rejected unless a majority of the voters has free disk space. Reads, deletes and
 //! compactions continue. The [engine](balsa_raft_runtime::space) detects this condition without
 //! writing to the log, but clients see etcd's `NOSPACE` alarm, just as they do for the
-//! [quota](crate::space::quota).
+//! [quota].
 //!
-//! Each member reserves enough disk space for a small [delete](crate::space::deletes). Otherwise nobody
-//! could remove the data that has filled the disk.
+//! Each member reserves enough disk space for a small [delete](deletes). Otherwise nobody could
+//! remove the data that has filled the disk.
 
 pub(crate) mod deletes;
 pub(crate) mod jobs;

@@ -26,8 +26,8 @@ pub(super) enum PendingRequest {
     Entry(Waiter),
     /// A client's read, which waits for its read index.
     Read(Waiter),
-    /// A client's [`RequestBody::ReadLog`], which asks for the committed entries that follow the
-    /// given index.
+    /// A client's [`RequestBody::ReadLog`](crate::request::RequestBody::ReadLog), which asks for the
+    /// committed entries that follow the given index.
     ReadLog(Waiter, Index),
     /// A client's batch of commands, which is answered as soon as it is committed.
     Commit(Waiter),
