@@ -441,7 +441,6 @@ impl PendingEvent {
 
 #[cfg(test)]
 mod tests {
-
     use super::*;
     use crate::mvcc::rows::Change;
     use crate::types::request::KeyRange;

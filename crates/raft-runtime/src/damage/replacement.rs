@@ -20,7 +20,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use crate::joining::GONE_TIMEOUTS;
 use balsa_raft_core::{Index, NodeId, StopReason};
 use balsa_raft_net::{
     ClusterView, JoinRequest, JoinResponse, JoinStatus, Lineage, NodeReport, PeerAddress,
@@ -38,6 +37,7 @@ use crate::directory::{DIVERGED, DataDir, LOG, MEMBER, SET_ASIDE, STATE, read_va
 use crate::environment::{BoxFuture, Executor};
 use crate::error::StartError;
 use crate::identity::{self, ClusterRecord};
+use crate::joining::GONE_TIMEOUTS;
 use crate::joining::credential::{Applicant, Clearance};
 use crate::joining::survey::{Survey, poll_interval};
 use crate::membership::{self, short_hash};

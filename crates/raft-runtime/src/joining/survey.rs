@@ -6,7 +6,6 @@ use std::fmt::{self, Display};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::joining::{GONE_TIMEOUTS, Probe, is_cluster_lost};
 use balsa_panics::lock;
 use balsa_raft_net::{Caller, NodeReport, PeerAddress, PeerClient, PeerError};
 use tokio::task::JoinSet;
@@ -16,6 +15,7 @@ use crate::directory::DataDir;
 use crate::environment::Executor;
 use crate::error::NodeError;
 use crate::identity::ClusterRecord;
+use crate::joining::{GONE_TIMEOUTS, Probe, is_cluster_lost};
 use crate::membership;
 use crate::replica::ReplicaHandle;
 use crate::settings::Settings;

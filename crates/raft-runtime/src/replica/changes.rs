@@ -17,7 +17,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::joining::{self, Decision};
 use balsa_panics::lock;
 use balsa_raft_core::{
     Change, InvalidChange, LeaveMode, NodeId, Rejection, RoleName, Status, Step,
@@ -34,6 +33,7 @@ use tokio::time::Instant;
 
 use super::handle::{DISK_POLL, MemberRecords, RETRY_BACKOFF, ReplicaHandle};
 use crate::joining::credential::Clearance;
+use crate::joining::{self, Decision};
 use crate::membership::rules::{self, Cluster};
 use crate::membership::{self, ChangePolicy, InitialMember, peers};
 use crate::workers::CallError;

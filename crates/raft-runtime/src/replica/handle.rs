@@ -6,7 +6,6 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::space::pressure::spare_bytes_of_majority;
 use balsa_raft_core::{Membership, NodeId, Status};
 use balsa_raft_net::{
     DiskPressure, HUNG_AFTER, HandshakeResponse, Lineage, MemberStatus, PeerClient,
@@ -21,6 +20,7 @@ use crate::environment::{Executor, watch};
 use crate::health::{ClusterHealth, Diagnosis, HealthMonitor};
 use crate::joining::credential::Clearance;
 use crate::space::SpaceReport;
+use crate::space::pressure::spare_bytes_of_majority;
 use crate::start::LostTail;
 use crate::telemetry::{MemberSpan, Registry};
 use crate::watermark::WatermarkWriter;

@@ -10,10 +10,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::joining::GONE_TIMEOUTS;
 use balsa_raft_core::{NodeId, Status, Step};
 
 use super::ReplicaHandle;
+use crate::joining::GONE_TIMEOUTS;
 
 /// Repeatedly performs a linearizable read, and tells the health monitor that this read replica is
 /// lagging whenever the read fails.

@@ -18,7 +18,6 @@
 
 use std::sync::Arc;
 
-use crate::joining::GONE_TIMEOUTS;
 use balsa_raft_core::{Membership, NodeId, SnapshotMeta, StopReason};
 use balsa_raft_driver::recovery::must_be_reset;
 use balsa_raft_net::{Epoch, HandshakeError, Identity, NodeReport, member_label};
@@ -30,6 +29,7 @@ use crate::directory::DataDir;
 use crate::environment::{Executor, watch};
 use crate::error::{ForceError, NodeError, StartError};
 use crate::identity::{ClusterRecord, Force};
+use crate::joining::GONE_TIMEOUTS;
 use crate::joining::survey::Survey;
 use crate::membership;
 use crate::replica::ReplicaHandle;

@@ -11,10 +11,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::joining::{
-    AddressError, Discovery, JoinAction, Joiner, ReplicaView, VotersFate, find_cluster,
-    find_voters_fate,
-};
 use balsa_raft_core::{Index, Membership, NodeId, RoleName, SnapshotMeta, StopReason, Time};
 use balsa_raft_net::{
     ClusterView, EmptyNode, Epoch, HandshakeError, JoinRequest, JoinResponse, JoinStatus,
@@ -37,6 +33,10 @@ use crate::error::{AdmissionError, JoinError, NodeError, StartError};
 use crate::identity::{ClusterRecord, announce_id, dismissal};
 use crate::joining::credential::Applicant;
 use crate::joining::survey::{Callers, Survey, WaitLog, may_share_join_url, poll_interval};
+use crate::joining::{
+    AddressError, Discovery, JoinAction, Joiner, ReplicaView, VotersFate, find_cluster,
+    find_voters_fate,
+};
 use crate::membership::{self, InitialMember};
 use crate::replica::ReplicaHandle;
 use crate::runtime::NodeRuntime;

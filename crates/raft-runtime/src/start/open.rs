@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use crate::joining::GONE_TIMEOUTS;
 use balsa_raft_core::{Incarnation, Index, NodeId, StopReason};
 use balsa_raft_net::{Epoch, Identity, NodeReport, Peer};
 use balsa_raft_storage::{DirectoryId, LogStore, RecoveredLog};
@@ -23,6 +22,7 @@ use crate::damage::{DamageMonitor, Part, Replacement, peers_of_replaced_member};
 use crate::directory::{Origin, Owner};
 use crate::error::{ConfigError, ForceError, StartError};
 use crate::identity::{self, ClusterRecord, Force, Record, Stage};
+use crate::joining::GONE_TIMEOUTS;
 use crate::membership::{self, InitialMember, peers, peers_of};
 use crate::runtime::NodeRuntime;
 use crate::set_aside::{self, Reason};

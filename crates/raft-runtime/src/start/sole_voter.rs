@@ -14,7 +14,6 @@
 
 use std::sync::Arc;
 
-use crate::joining::{Conflict, find_conflict};
 use balsa_raft_core::{Index, Membership, NodeId, StopReason};
 use balsa_raft_net::{ClusterView, NodeReport, PeerClient};
 
@@ -26,6 +25,7 @@ use crate::environment::Executor;
 use crate::error::{AdmissionError, NodeError, Rival, StartError};
 use crate::identity::ClusterRecord;
 use crate::joining::survey::{Survey, WaitLog, may_share_join_url, poll_interval};
+use crate::joining::{Conflict, find_conflict};
 use crate::membership;
 use crate::replica::ReplicaHandle;
 use crate::settings::{SettingNames, Settings};
