@@ -62,8 +62,9 @@ const SPACE_WAIT: Duration = Duration::from_millis(500);
 /// The maximum number of prefixes in a list.
 const MAX_PREFIXES: usize = 100;
 
-/// The limits of a request to bar joins. The second is the limit of a pod's name.
+/// The most names in a request to bar joins.
 const MAX_BARRED: usize = 100;
+/// Kubernetes limits the name of a pod to this length.
 const MAX_NAME_BYTES: usize = 253;
 
 /// Reports what a cluster is doing.

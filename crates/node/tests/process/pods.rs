@@ -67,7 +67,7 @@ async fn a_pod_that_starts_late_cannot_overtake_a_scale_down() {
     wait_for_voters(&mut cluster, 2).await;
 }
 
-/// Each node has a `/etc/hosts` of its own, which stands for the cache of its resolver.
+/// Each node has a separate `/etc/hosts`, which simulates its DNS cache.
 #[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_pod_is_ready_once_it_has_reached_all_running_members() {

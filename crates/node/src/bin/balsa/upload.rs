@@ -21,7 +21,7 @@ impl UploadGuard {
 /// Refuses uploads at once if another member bootstraps the cluster, and otherwise as soon as this
 /// member has data.
 ///
-/// This has a thread of its own, because the file may be on a network volume that hangs.
+/// This runs on a dedicated thread, because the file may be on a network volume that hangs.
 pub(crate) fn refuse_unused(config: &Settings) -> UploadGuard {
     let (sender, has_data) = mpsc::channel();
     if let Some(path) = config.restore_from.clone().filter(|_| config.waits_for_backup) {
