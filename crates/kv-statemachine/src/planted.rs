@@ -13,108 +13,48 @@ use crate::types::request::{LeaseTimeEvent, LeaseTimeRequest, Operation, Request
 /// in one batch.
 const LATE_BATCH: usize = 20;
 
-/// A bug that tests can switch on. Each is modelled on a bug in a real replicated store.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Bug {
-    /// Each replica decides by its own clock, when it applies a put, whether the put has expired.
-    ExpiresByOwnClock,
-    /// An expiry that an earlier leader decided is applied, although a later leader has restarted
-    /// the lease's TTL.
-    ObeysExpiryOfEarlierTerm,
-    /// The expiry of an old lease deletes a new lease that has the same id.
-    ObeysExpiryOfEarlierGrant,
-    /// A leader renews a lease whose expiry it has already proposed.
-    RenewsExpiredLease,
-    /// A watcher that is catching up switches to live changes after one batch of history, and
-    /// misses the changes in between.
-    JoinsTooEarly,
-    /// Compacted changes are removed before watchers have received them.
-    RemovesUnreadHistory,
-    /// A watcher that is still catching up gets a progress notification for revisions whose events
-    /// it has not received yet.
-    ProgressBeforeEvents,
-    /// A progress notification goes backwards. A watcher that has read further than the watch hub
-    /// is told the hub's older revision, and resumes from that revision after reconnecting.
-    ProgressGoesBack,
-    /// Permissions are checked only before a command is proposed.
-    ChecksOnlyBeforeProposing,
-    /// When a transaction is applied, the permissions for its nested transactions are not checked.
-    ChecksOnlyOuterTxn,
-    /// A command is applied although its user's password has changed since the login.
-    AcceptsOldAuthRevision,
-    /// A leader confirms a renewal only once it has applied all committed entries.
-    RenewalWaitsForApply,
-    /// A leader ignores committed entries that it has not applied yet. It therefore confirms the
-    /// renewal of a lease whose expiry is already committed.
-    IgnoresUnappliedEntries,
-    /// After a crash in the middle of applying an entry, the entry's partial changes are not rolled
-    /// back.
-    KeepsInterruptedEntry,
-    /// An entry's changes are written to the store before the entry is fsynced to the log. After a
-    /// crash, the state can be ahead of the log.
-    StoresAheadOfLog,
-}
-
-impl Bug {
-    /// All bugs, in the order of the table in tests/known-failures.md.
-    pub const ALL: &[Bug] = &[
-        Bug::ExpiresByOwnClock,
-        Bug::ObeysExpiryOfEarlierTerm,
-        Bug::ObeysExpiryOfEarlierGrant,
-        Bug::RenewsExpiredLease,
-        Bug::JoinsTooEarly,
-        Bug::RemovesUnreadHistory,
-        Bug::ProgressBeforeEvents,
-        Bug::ProgressGoesBack,
-        Bug::ChecksOnlyBeforeProposing,
-        Bug::ChecksOnlyOuterTxn,
-        Bug::AcceptsOldAuthRevision,
-        Bug::RenewalWaitsForApply,
-        Bug::IgnoresUnappliedEntries,
-        Bug::KeepsInterruptedEntry,
-        Bug::StoresAheadOfLog,
-    ];
-
-    /// The bug's name on a command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            Bug::ExpiresByOwnClock => "expires-by-own-clock",
-            Bug::ObeysExpiryOfEarlierTerm => "obeys-expiry-of-earlier-term",
-            Bug::ObeysExpiryOfEarlierGrant => "obeys-expiry-of-earlier-grant",
-            Bug::RenewsExpiredLease => "renews-expired-lease",
-            Bug::JoinsTooEarly => "joins-too-early",
-            Bug::RemovesUnreadHistory => "removes-unread-history",
-            Bug::ProgressBeforeEvents => "progress-before-events",
-            Bug::ProgressGoesBack => "progress-goes-back",
-            Bug::ChecksOnlyBeforeProposing => "checks-only-before-proposing",
-            Bug::ChecksOnlyOuterTxn => "checks-only-outer-txn",
-            Bug::AcceptsOldAuthRevision => "accepts-old-auth-revision",
-            Bug::RenewalWaitsForApply => "renewal-waits-for-apply",
-            Bug::IgnoresUnappliedEntries => "ignores-unapplied-entries",
-            Bug::KeepsInterruptedEntry => "keeps-interrupted-entry",
-            Bug::StoresAheadOfLog => "stores-ahead-of-log",
-        }
-    }
-
-    /// The bug's row in the table in tests/known-failures.md.
-    pub fn row(self) -> u8 {
-        match self {
-            Bug::ExpiresByOwnClock => 35,
-            Bug::ObeysExpiryOfEarlierTerm => 47,
-            Bug::ObeysExpiryOfEarlierGrant => 48,
-            Bug::RenewsExpiredLease => 50,
-            Bug::JoinsTooEarly => 52,
-            Bug::RemovesUnreadHistory => 53,
-            Bug::ProgressBeforeEvents => 54,
-            Bug::ProgressGoesBack => 55,
-            Bug::ChecksOnlyBeforeProposing => 56,
-            Bug::ChecksOnlyOuterTxn => 57,
-            Bug::AcceptsOldAuthRevision => 58,
-            Bug::RenewalWaitsForApply => 59,
-            Bug::IgnoresUnappliedEntries => 60,
-            Bug::KeepsInterruptedEntry => 71,
-            Bug::StoresAheadOfLog => 76,
-        }
+balsa_raft_core::planted_bugs! {
+    /// A bug that tests can switch on. Each is modelled on a bug in a real replicated store.
+    pub enum Bug {
+        /// Each replica decides by its own clock, when it applies a put, whether the put has
+        /// expired.
+        ExpiresByOwnClock = "expires-by-own-clock", row 35;
+        /// An expiry that an earlier leader decided is applied, although a later leader has
+        /// restarted the lease's TTL.
+        ObeysExpiryOfEarlierTerm = "obeys-expiry-of-earlier-term", row 47;
+        /// The expiry of an old lease deletes a new lease that has the same id.
+        ObeysExpiryOfEarlierGrant = "obeys-expiry-of-earlier-grant", row 48;
+        /// A leader renews a lease whose expiry it has already proposed.
+        RenewsExpiredLease = "renews-expired-lease", row 50;
+        /// A watcher that is catching up switches to live changes after one batch of history, and
+        /// misses the changes in between.
+        JoinsTooEarly = "joins-too-early", row 52;
+        /// Compacted changes are removed before watchers have received them.
+        RemovesUnreadHistory = "removes-unread-history", row 53;
+        /// A watcher that is still catching up gets a progress notification for revisions whose
+        /// events it has not received yet.
+        ProgressBeforeEvents = "progress-before-events", row 54;
+        /// A progress notification goes backwards. A watcher that has read further than the watch
+        /// hub is told the hub's older revision, and resumes from that revision after reconnecting.
+        ProgressGoesBack = "progress-goes-back", row 55;
+        /// Permissions are checked only before a command is proposed.
+        ChecksOnlyBeforeProposing = "checks-only-before-proposing", row 56;
+        /// When a transaction is applied, the permissions for its nested transactions are not
+        /// checked.
+        ChecksOnlyOuterTxn = "checks-only-outer-txn", row 57;
+        /// A command is applied although its user's password has changed since the login.
+        AcceptsOldAuthRevision = "accepts-old-auth-revision", row 58;
+        /// A leader confirms a renewal only once it has applied all committed entries.
+        RenewalWaitsForApply = "renewal-waits-for-apply", row 59;
+        /// A leader ignores committed entries that it has not applied yet. It therefore confirms
+        /// the renewal of a lease whose expiry is already committed.
+        IgnoresUnappliedEntries = "ignores-unapplied-entries", row 60;
+        /// After a crash in the middle of applying an entry, the entry's partial changes are not
+        /// rolled back.
+        KeepsInterruptedEntry = "keeps-interrupted-entry", row 71;
+        /// An entry's changes are written to the store before the entry is fsynced to the log.
+        /// After a crash, the state can be ahead of the log.
+        StoresAheadOfLog = "stores-ahead-of-log", row 76;
     }
 }
 

@@ -54,6 +54,36 @@ macro_rules! planted {
     ($($bug:tt)*) => {};
 }
 
+/// Declares the enum of a crate's bugs, with the name and the row of each.
+#[cfg(feature = "planted-bugs")]
+#[doc(hidden)]
+#[macro_export]
+macro_rules! planted_bugs {
+    (
+        $(#[$doc:meta])*
+        pub enum $bugs:ident { $($(#[$what:meta])* $bug:ident = $name:literal, row $row:literal;)* }
+    ) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub enum $bugs { $($(#[$what])* $bug,)* }
+
+        impl $bugs {
+            /// All these bugs.
+            pub const ALL: &[$bugs] = &[$($bugs::$bug),*];
+
+            /// The name that selects the bug.
+            pub fn name(self) -> &'static str {
+                match self { $($bugs::$bug => $name,)* }
+            }
+
+            /// Its row in `tests/known-failures.md`.
+            pub fn row(self) -> u8 {
+                match self { $($bugs::$bug => $row,)* }
+            }
+        }
+    };
+}
+
 #[cfg(feature = "planted-bugs")]
 pub use enabled::{PlantGuard, is_planted, plant};
 

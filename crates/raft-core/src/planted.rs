@@ -16,271 +16,125 @@ use crate::replication::{Progress, SendMode};
 use crate::role::Role;
 use crate::types::{HardState, Index, LogId, NodeId, Term, Ticket, TransferId};
 
-/// A bug that a real system had, or would have had if it followed its design literally.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Bug {
-    /// A leader changes the membership before it has committed an entry of its own
-    /// term (Ongaro, raft-dev 2015).
-    ChangesBeforeOwnTerm,
-    /// Elections use the applied membership, not the last one in the log (etcd#12133, raft-rs#226).
-    ElectsByApplied,
-    /// A joint phase can be ended only by the leader that began it (etcd#12136).
-    OnlyBeginnerLeavesJoint,
-    /// A joint phase is left before it is committed (camunda#62842).
-    LeavesUncommittedJoint,
-    /// A membership stays current although its entry was replaced
-    /// (canonical/raft#250, scylla#30936).
-    KeepsReplacedMembership,
-    /// The old membership stays current after the installation of a snapshot (openraft#1808).
-    KeepsMembershipOverSnapshot,
-    /// Messages of an older term get no response, so that their sender never learns
-    /// the term (etcd#8243, etcd#8501, openraft#1796).
-    SilentToOldTerms,
-    /// Votes are rejected in a term that had a leader, even if the leader is gone (etcd#9586).
-    RemembersDeadLeader,
-    /// Stepping down within a term clears the vote given in it (CCF#8094).
-    StepDownForgetsVote,
-    /// Term and vote are two writes, the vote first: a crash between them leaves the
-    /// new vote in the old term (hashicorp/raft#661).
-    VoteBeforeTerm,
-    /// A candidate asks for votes, and counts its own, before its hard state is durable
-    /// (valkey#3887).
-    CandidateBeforeDurable,
-    /// Reads are confirmed before the leader has committed an entry of its own term
-    /// (etcd#7331, tikv#6340, tikv#9239).
-    ReadsBeforeOwnTerm,
-    /// A leader serves reads immediately if a quorum responded within an election timeout, although
-    /// another leader may already be elected (tikv#964, etcd#20418).
-    ReadsByLease,
-    /// A follower commits up to the leader's commit index even if its log is not verified up to
-    /// there (scylla#9965, scylla#10578).
-    CommitsUnverified,
-    /// An append truncates the log after its last entry, even if the later entries match the
-    /// leader's (redpanda#17895).
-    AppendEndsLog,
-    /// An append is rejected as a conflict if the follower has already purged the preceding entry
-    /// (openraft#511).
-    CompactedIsConflict,
-    /// An acknowledgement counts for all entries that were sent, not only for the append that it
-    /// responds to (CCF#6016).
-    AcknowledgesAllSent,
-    /// A leader accepts an acknowledgement that was sent in an earlier term (openraft cecb5de8,
-    /// fbbf37b1).
-    OldAcknowledgement,
-    /// Entries are replaced while their write is in flight. When that write completes, the
-    /// replacements are wrongly marked as durable (etcd-io/raft `newStorageAppendRespMsg`,
-    /// openraft#1964).
-    UnclippedWrites,
-    /// Half of an even number of voters is enough to commit, and in a joint phase only the new
-    /// voters count (openraft#1802).
-    HalfIsQuorum,
-    /// A sole voter commits entries that are not on its disk yet (etcd#14370).
-    SoleVoterCountsUnsynced,
-    /// A snapshot is installed although the log already reaches beyond the snapshot, so newer
-    /// entries are deleted (camunda#6092, hashicorp/raft#704).
-    SnapshotOverNewer,
-    /// The acknowledgement of an earlier snapshot in the same term is mistaken for that of the
-    /// current snapshot (etcd#18055).
-    SnapshotAckByTermAlone,
-    /// The leader sends no snapshot to a peer whose progress is still unknown (openraft#1828).
-    NoSnapshotForUnknown,
-    /// Entries that are replaced in the log stay in the cache (cockroach#63302).
-    CacheNotCut,
-    /// A leader does not step down after a committed membership change has taken its vote away
-    /// (etcd#11038).
-    RemovedLeaderStays,
-    /// Nodes campaign without a pre-vote, and do not reject votes because of a healthy leader.
-    IgnoresHealthyLeader,
-    /// A leader commits an entry of an earlier term as soon as a majority has it (Raft paper,
-    /// figure 8; async-raft#108, PySyncObj#169).
-    CommitsOlderTerms,
-    /// One follower is enough to confirm the leadership for reads.
-    OneConfirmsReads,
-    /// The durable index is not lowered when entries are replaced.
-    DurableStaysHigh,
-    /// Several voters are changed at once, without a joint phase.
-    NoJointPhase,
-    /// If an append has no new entries, the follower acknowledges it without waiting for earlier
-    /// writes to be synced.
-    EarlyAcknowledgement,
-    /// Committed entries are applied before they are on this node's disk (etcd-io/raft,
-    /// asynchronous storage writes).
-    AppliesBeforeDurable,
-    /// Entries fetched from disk are sent to the first peer that waits for a fetch, without
-    /// checking whether they were replaced in the meantime.
-    FetchUnchecked,
-    /// A read joins the heartbeat round that is already in flight (thesis, 6.4).
-    ReadJoinsRound,
-    /// The log after a snapshot is purged while a member installs it (openraft#1706, consul#9609).
-    KeepsNothingForSnapshots,
-    /// The leader mistakes a follower's ReadIndex request for a response to the next heartbeat
-    /// round, and uses it to confirm other reads.
-    ReadRequestConfirmsRound,
-    /// Votes and acknowledgements are sent before the vote or the entries are durable.
-    RespondsBeforeSync,
-    /// A voter does not compare the candidate's log with its own (Raft paper, section 5.4.1).
-    VotesForAnyLog,
-    /// A follower keeps running although a heartbeat shows that it has lost acknowledged entries.
-    IgnoresRollback,
-    /// A leader trusts a read replica's log if indexes and terms match, and does not check whether
-    /// the log has diverged.
-    IgnoresReplicaHistory,
-    /// A snapshot that repairs a damaged state also resets the log.
-    RepairResetsLog,
-    /// The election timeout makes no allowance for the time to sync votes, and does not grow after
-    /// failed elections.
-    ElectionIgnoresSyncs,
-    /// A leader keeps leading as long as its heartbeats arrive, even if its entries do not.
-    LeaderIgnoresLinks,
-}
-
-impl Bug {
-    /// All bugs, in the order of the table in tests/known-failures.md.
-    pub const ALL: &[Bug] = &[
-        Bug::ChangesBeforeOwnTerm,
-        Bug::ElectsByApplied,
-        Bug::OnlyBeginnerLeavesJoint,
-        Bug::LeavesUncommittedJoint,
-        Bug::KeepsReplacedMembership,
-        Bug::KeepsMembershipOverSnapshot,
-        Bug::SilentToOldTerms,
-        Bug::RemembersDeadLeader,
-        Bug::StepDownForgetsVote,
-        Bug::VoteBeforeTerm,
-        Bug::CandidateBeforeDurable,
-        Bug::ReadsBeforeOwnTerm,
-        Bug::ReadsByLease,
-        Bug::CommitsUnverified,
-        Bug::AppendEndsLog,
-        Bug::CompactedIsConflict,
-        Bug::AcknowledgesAllSent,
-        Bug::OldAcknowledgement,
-        Bug::UnclippedWrites,
-        Bug::HalfIsQuorum,
-        Bug::SoleVoterCountsUnsynced,
-        Bug::SnapshotOverNewer,
-        Bug::SnapshotAckByTermAlone,
-        Bug::NoSnapshotForUnknown,
-        Bug::CacheNotCut,
-        Bug::RemovedLeaderStays,
-        Bug::IgnoresHealthyLeader,
-        Bug::CommitsOlderTerms,
-        Bug::OneConfirmsReads,
-        Bug::DurableStaysHigh,
-        Bug::NoJointPhase,
-        Bug::EarlyAcknowledgement,
-        Bug::AppliesBeforeDurable,
-        Bug::FetchUnchecked,
-        Bug::ReadJoinsRound,
-        Bug::KeepsNothingForSnapshots,
-        Bug::ReadRequestConfirmsRound,
-        Bug::RespondsBeforeSync,
-        Bug::VotesForAnyLog,
-        Bug::IgnoresRollback,
-        Bug::IgnoresReplicaHistory,
-        Bug::ElectionIgnoresSyncs,
-        Bug::LeaderIgnoresLinks,
-        Bug::RepairResetsLog,
-    ];
-
-    /// The name that selects the bug.
-    pub fn name(self) -> &'static str {
-        match self {
-            Bug::ChangesBeforeOwnTerm => "changes-before-own-term",
-            Bug::ElectsByApplied => "elects-by-applied",
-            Bug::OnlyBeginnerLeavesJoint => "only-beginner-leaves-joint",
-            Bug::LeavesUncommittedJoint => "leaves-uncommitted-joint",
-            Bug::KeepsReplacedMembership => "keeps-replaced-membership",
-            Bug::KeepsMembershipOverSnapshot => "keeps-membership-over-snapshot",
-            Bug::SilentToOldTerms => "silent-to-old-terms",
-            Bug::RemembersDeadLeader => "remembers-dead-leader",
-            Bug::StepDownForgetsVote => "step-down-forgets-vote",
-            Bug::VoteBeforeTerm => "vote-before-term",
-            Bug::CandidateBeforeDurable => "candidate-before-durable",
-            Bug::ReadsBeforeOwnTerm => "reads-before-own-term",
-            Bug::ReadsByLease => "reads-by-lease",
-            Bug::CommitsUnverified => "commits-unverified",
-            Bug::AppendEndsLog => "append-ends-log",
-            Bug::CompactedIsConflict => "compacted-is-conflict",
-            Bug::AcknowledgesAllSent => "acknowledges-all-sent",
-            Bug::OldAcknowledgement => "old-acknowledgement",
-            Bug::UnclippedWrites => "unclipped-writes",
-            Bug::HalfIsQuorum => "half-is-quorum",
-            Bug::SoleVoterCountsUnsynced => "sole-voter-counts-unsynced",
-            Bug::SnapshotOverNewer => "snapshot-over-newer",
-            Bug::SnapshotAckByTermAlone => "snapshot-ack-by-term-alone",
-            Bug::NoSnapshotForUnknown => "no-snapshot-for-unknown",
-            Bug::CacheNotCut => "cache-not-cut",
-            Bug::RemovedLeaderStays => "removed-leader-stays",
-            Bug::IgnoresHealthyLeader => "ignores-healthy-leader",
-            Bug::CommitsOlderTerms => "commits-older-terms",
-            Bug::OneConfirmsReads => "one-confirms-reads",
-            Bug::DurableStaysHigh => "durable-stays-high",
-            Bug::NoJointPhase => "no-joint-phase",
-            Bug::EarlyAcknowledgement => "early-acknowledgement",
-            Bug::AppliesBeforeDurable => "applies-before-durable",
-            Bug::FetchUnchecked => "fetch-unchecked",
-            Bug::ReadJoinsRound => "read-joins-round",
-            Bug::KeepsNothingForSnapshots => "keeps-nothing-for-snapshots",
-            Bug::ReadRequestConfirmsRound => "read-request-confirms-round",
-            Bug::RespondsBeforeSync => "responds-before-sync",
-            Bug::VotesForAnyLog => "votes-for-any-log",
-            Bug::IgnoresRollback => "ignores-rollback",
-            Bug::IgnoresReplicaHistory => "ignores-replica-history",
-            Bug::ElectionIgnoresSyncs => "election-ignores-syncs",
-            Bug::LeaderIgnoresLinks => "leader-ignores-links",
-            Bug::RepairResetsLog => "repair-resets-log",
-        }
-    }
-
-    /// The bug's row in the table in tests/known-failures.md.
-    pub fn row(self) -> u8 {
-        match self {
-            Bug::ChangesBeforeOwnTerm => 1,
-            Bug::ElectsByApplied => 2,
-            Bug::OnlyBeginnerLeavesJoint => 3,
-            Bug::LeavesUncommittedJoint => 4,
-            Bug::KeepsReplacedMembership => 5,
-            Bug::KeepsMembershipOverSnapshot => 6,
-            Bug::SilentToOldTerms => 7,
-            Bug::RemembersDeadLeader => 8,
-            Bug::StepDownForgetsVote => 9,
-            Bug::VoteBeforeTerm => 10,
-            Bug::CandidateBeforeDurable => 11,
-            Bug::ReadsBeforeOwnTerm => 12,
-            Bug::ReadsByLease => 13,
-            Bug::CommitsUnverified => 14,
-            Bug::AppendEndsLog => 15,
-            Bug::CompactedIsConflict => 16,
-            Bug::AcknowledgesAllSent => 17,
-            Bug::OldAcknowledgement => 18,
-            Bug::UnclippedWrites => 19,
-            Bug::HalfIsQuorum => 21,
-            Bug::SoleVoterCountsUnsynced => 22,
-            Bug::SnapshotOverNewer => 24,
-            Bug::SnapshotAckByTermAlone => 25,
-            Bug::NoSnapshotForUnknown => 26,
-            Bug::CacheNotCut => 27,
-            Bug::RemovedLeaderStays => 28,
-            Bug::IgnoresHealthyLeader => 29,
-            Bug::CommitsOlderTerms => 30,
-            Bug::OneConfirmsReads => 32,
-            Bug::DurableStaysHigh => 33,
-            Bug::NoJointPhase => 34,
-            Bug::EarlyAcknowledgement => 36,
-            Bug::AppliesBeforeDurable => 37,
-            Bug::FetchUnchecked => 38,
-            Bug::ReadJoinsRound => 39,
-            Bug::KeepsNothingForSnapshots => 45,
-            Bug::ReadRequestConfirmsRound => 46,
-            Bug::RespondsBeforeSync => 66,
-            Bug::VotesForAnyLog => 67,
-            Bug::IgnoresRollback => 74,
-            Bug::IgnoresReplicaHistory => 82,
-            Bug::ElectionIgnoresSyncs => 77,
-            Bug::LeaderIgnoresLinks => 78,
-            Bug::RepairResetsLog => 83,
-        }
+crate::planted_bugs! {
+    /// A bug that a real system had, or would have had if it followed its design literally.
+    pub enum Bug {
+        /// A leader changes the membership before it has committed an entry of its own
+        /// term (Ongaro, raft-dev 2015).
+        ChangesBeforeOwnTerm = "changes-before-own-term", row 1;
+        /// Elections use the applied membership, not the last one in the log (etcd#12133,
+        /// raft-rs#226).
+        ElectsByApplied = "elects-by-applied", row 2;
+        /// A joint phase can be ended only by the leader that began it (etcd#12136).
+        OnlyBeginnerLeavesJoint = "only-beginner-leaves-joint", row 3;
+        /// A joint phase is left before it is committed (camunda#62842).
+        LeavesUncommittedJoint = "leaves-uncommitted-joint", row 4;
+        /// A membership stays current although its entry was replaced
+        /// (canonical/raft#250, scylla#30936).
+        KeepsReplacedMembership = "keeps-replaced-membership", row 5;
+        /// The old membership stays current after the installation of a snapshot (openraft#1808).
+        KeepsMembershipOverSnapshot = "keeps-membership-over-snapshot", row 6;
+        /// Messages of an older term get no response, so that their sender never learns
+        /// the term (etcd#8243, etcd#8501, openraft#1796).
+        SilentToOldTerms = "silent-to-old-terms", row 7;
+        /// Votes are rejected in a term that had a leader, even if the leader is gone (etcd#9586).
+        RemembersDeadLeader = "remembers-dead-leader", row 8;
+        /// Stepping down within a term clears the vote given in it (CCF#8094).
+        StepDownForgetsVote = "step-down-forgets-vote", row 9;
+        /// Term and vote are two writes, the vote first: a crash between them leaves the
+        /// new vote in the old term (hashicorp/raft#661).
+        VoteBeforeTerm = "vote-before-term", row 10;
+        /// A candidate asks for votes, and counts its own, before its hard state is durable
+        /// (valkey#3887).
+        CandidateBeforeDurable = "candidate-before-durable", row 11;
+        /// Reads are confirmed before the leader has committed an entry of its own term
+        /// (etcd#7331, tikv#6340, tikv#9239).
+        ReadsBeforeOwnTerm = "reads-before-own-term", row 12;
+        /// A leader serves reads immediately if a quorum responded within an election timeout,
+        /// although another leader may already be elected (tikv#964, etcd#20418).
+        ReadsByLease = "reads-by-lease", row 13;
+        /// A follower commits up to the leader's commit index even if its log is not verified up to
+        /// there (scylla#9965, scylla#10578).
+        CommitsUnverified = "commits-unverified", row 14;
+        /// An append truncates the log after its last entry, even if the later entries match the
+        /// leader's (redpanda#17895).
+        AppendEndsLog = "append-ends-log", row 15;
+        /// An append is rejected as a conflict if the follower has already purged the preceding
+        /// entry (openraft#511).
+        CompactedIsConflict = "compacted-is-conflict", row 16;
+        /// An acknowledgement counts for all entries that were sent, not only for the append that
+        /// it responds to (CCF#6016).
+        AcknowledgesAllSent = "acknowledges-all-sent", row 17;
+        /// A leader accepts an acknowledgement that was sent in an earlier term (openraft cecb5de8,
+        /// fbbf37b1).
+        OldAcknowledgement = "old-acknowledgement", row 18;
+        /// Entries are replaced while their write is in flight. When that write completes, the
+        /// replacements are wrongly marked as durable (etcd-io/raft `newStorageAppendRespMsg`,
+        /// openraft#1964).
+        UnclippedWrites = "unclipped-writes", row 19;
+        /// Half of an even number of voters is enough to commit, and in a joint phase only the new
+        /// voters count (openraft#1802).
+        HalfIsQuorum = "half-is-quorum", row 21;
+        /// A sole voter commits entries that are not on its disk yet (etcd#14370).
+        SoleVoterCountsUnsynced = "sole-voter-counts-unsynced", row 22;
+        /// A snapshot is installed although the log already reaches beyond the snapshot, so newer
+        /// entries are deleted (camunda#6092, hashicorp/raft#704).
+        SnapshotOverNewer = "snapshot-over-newer", row 24;
+        /// The acknowledgement of an earlier snapshot in the same term is mistaken for that of the
+        /// current snapshot (etcd#18055).
+        SnapshotAckByTermAlone = "snapshot-ack-by-term-alone", row 25;
+        /// The leader sends no snapshot to a peer whose progress is still unknown (openraft#1828).
+        NoSnapshotForUnknown = "no-snapshot-for-unknown", row 26;
+        /// Entries that are replaced in the log stay in the cache (cockroach#63302).
+        CacheNotCut = "cache-not-cut", row 27;
+        /// A leader does not step down after a committed membership change has taken its vote away
+        /// (etcd#11038).
+        RemovedLeaderStays = "removed-leader-stays", row 28;
+        /// Nodes campaign without a pre-vote, and do not reject votes because of a healthy leader.
+        IgnoresHealthyLeader = "ignores-healthy-leader", row 29;
+        /// A leader commits an entry of an earlier term as soon as a majority has it (Raft paper,
+        /// figure 8; async-raft#108, PySyncObj#169).
+        CommitsOlderTerms = "commits-older-terms", row 30;
+        /// One follower is enough to confirm the leadership for reads.
+        OneConfirmsReads = "one-confirms-reads", row 32;
+        /// The durable index is not lowered when entries are replaced.
+        DurableStaysHigh = "durable-stays-high", row 33;
+        /// Several voters are changed at once, without a joint phase.
+        NoJointPhase = "no-joint-phase", row 34;
+        /// If an append has no new entries, the follower acknowledges it without waiting for
+        /// earlier writes to be synced.
+        EarlyAcknowledgement = "early-acknowledgement", row 36;
+        /// Committed entries are applied before they are on this node's disk (etcd-io/raft,
+        /// asynchronous storage writes).
+        AppliesBeforeDurable = "applies-before-durable", row 37;
+        /// Entries fetched from disk are sent to the first peer that waits for a fetch, without
+        /// checking whether they were replaced in the meantime.
+        FetchUnchecked = "fetch-unchecked", row 38;
+        /// A read joins the heartbeat round that is already in flight (thesis, 6.4).
+        ReadJoinsRound = "read-joins-round", row 39;
+        /// The log after a snapshot is purged while a member installs it (openraft#1706,
+        /// consul#9609).
+        KeepsNothingForSnapshots = "keeps-nothing-for-snapshots", row 45;
+        /// The leader mistakes a follower's ReadIndex request for a response to the next heartbeat
+        /// round, and uses it to confirm other reads.
+        ReadRequestConfirmsRound = "read-request-confirms-round", row 46;
+        /// Votes and acknowledgements are sent before the vote or the entries are durable.
+        RespondsBeforeSync = "responds-before-sync", row 66;
+        /// A voter does not compare the candidate's log with its own (Raft paper, section 5.4.1).
+        VotesForAnyLog = "votes-for-any-log", row 67;
+        /// A follower keeps running although a heartbeat shows that it has lost acknowledged
+        /// entries.
+        IgnoresRollback = "ignores-rollback", row 74;
+        /// A leader trusts a read replica's log if indexes and terms match, and does not check
+        /// whether the log has diverged.
+        IgnoresReplicaHistory = "ignores-replica-history", row 82;
+        /// A snapshot that repairs a damaged state also resets the log.
+        RepairResetsLog = "repair-resets-log", row 83;
+        /// The election timeout makes no allowance for the time to sync votes, and does not grow
+        /// after failed elections.
+        ElectionIgnoresSyncs = "election-ignores-syncs", row 77;
+        /// A leader keeps leading as long as its heartbeats arrive, even if its entries do not.
+        LeaderIgnoresLinks = "leader-ignores-links", row 78;
     }
 }
 

@@ -7,62 +7,28 @@ use balsa_raft_storage::LogWrite;
 use crate::error::FatalError;
 use crate::log_worker::LogWorker;
 
-/// A bug that can be planted in the driver. Each bug reproduces a failure of a real system or of a
-/// published design; see `tests/known-failures.md`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Bug {
-    /// Entries are written before the hard state (term and vote) of the same write group. A crash
-    /// in between leaves entries whose term is above the node's stored term (openraft,
-    /// `io_ordering.md`).
-    LogBeforeHardState,
-    /// A hard state is written without its vote. After a restart, the node may vote again in the
-    /// same term.
-    KeepsVoteInMemory,
-    /// The log is reset to begin after a received snapshot, before that snapshot has become the
-    /// node's newest one.
-    ResetsLogFirst,
-    /// When a peer's process is reported to have exited, the leader forgets which writes it has
-    /// accepted from that peer. It then accepts a duplicate of such a write.
-    ForgetsForwardsOfGonePeer,
-    /// Writes are acknowledged although the log's files were deleted or replaced.
-    IgnoresLostFiles,
-    /// A member follows a leader although it knows another leader for one of that leader's terms.
-    IgnoresTermLeaders,
-}
-
-impl Bug {
-    /// All bugs, in the order of the table in `tests/known-failures.md`.
-    pub const ALL: &[Bug] = &[
-        Bug::LogBeforeHardState,
-        Bug::KeepsVoteInMemory,
-        Bug::ResetsLogFirst,
-        Bug::ForgetsForwardsOfGonePeer,
-        Bug::IgnoresLostFiles,
-        Bug::IgnoresTermLeaders,
-    ];
-
-    /// The name that selects the bug.
-    pub fn name(self) -> &'static str {
-        match self {
-            Bug::LogBeforeHardState => "log-before-hard-state",
-            Bug::KeepsVoteInMemory => "keeps-vote-in-memory",
-            Bug::ResetsLogFirst => "resets-log-first",
-            Bug::ForgetsForwardsOfGonePeer => "forgets-forwards-of-gone-peer",
-            Bug::IgnoresLostFiles => "ignores-lost-files",
-            Bug::IgnoresTermLeaders => "ignores-term-leaders",
-        }
-    }
-
-    /// The bug's row in the table in `tests/known-failures.md`.
-    pub fn row(self) -> u8 {
-        match self {
-            Bug::LogBeforeHardState => 20,
-            Bug::KeepsVoteInMemory => 31,
-            Bug::ResetsLogFirst => 42,
-            Bug::ForgetsForwardsOfGonePeer => 70,
-            Bug::IgnoresLostFiles => 86,
-            Bug::IgnoresTermLeaders => 88,
-        }
+balsa_raft_core::planted_bugs! {
+    /// A bug that can be planted in the driver. Each bug reproduces a failure of a real system or of a
+    /// published design; see `tests/known-failures.md`.
+    pub enum Bug {
+        /// Entries are written before the hard state (term and vote) of the same write group. A
+        /// crash in between leaves entries whose term is above the node's stored term (openraft,
+        /// `io_ordering.md`).
+        LogBeforeHardState = "log-before-hard-state", row 20;
+        /// A hard state is written without its vote. After a restart, the node may vote again in
+        /// the same term.
+        KeepsVoteInMemory = "keeps-vote-in-memory", row 31;
+        /// The log is reset to begin after a received snapshot, before that snapshot has become the
+        /// node's newest one.
+        ResetsLogFirst = "resets-log-first", row 42;
+        /// When a peer's process is reported to have exited, the leader forgets which writes it has
+        /// accepted from that peer. It then accepts a duplicate of such a write.
+        ForgetsForwardsOfGonePeer = "forgets-forwards-of-gone-peer", row 70;
+        /// Writes are acknowledged although the log's files were deleted or replaced.
+        IgnoresLostFiles = "ignores-lost-files", row 86;
+        /// A member follows a leader although it knows another leader for one of that leader's
+        /// terms.
+        IgnoresTermLeaders = "ignores-term-leaders", row 88;
     }
 }
 

@@ -90,36 +90,16 @@ impl fmt::Display for Mutation {
     }
 }
 
-/// A bug in a part of the node that the simulator imitates: its transport or its server.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum NodeBug {
-    /// Nodes do not record the members' storage ids, so a handshake accepts a wiped disk, and a
-    /// node with an empty data directory cannot learn from a peer that it existed before. etcd
-    /// keeps no such record: its operators must remove a wiped member and add it as a new one.
-    KeepsNoRecords,
-    /// A node is ready as soon as it has applied the commit index that it knows, without a read
-    /// index. The recorded commit index is not synced, so it may be old.
-    ReadyAfterReplay,
-}
-
-impl NodeBug {
-    /// All these bugs, in row order.
-    pub const ALL: &[NodeBug] = &[NodeBug::KeepsNoRecords, NodeBug::ReadyAfterReplay];
-
-    /// Its name on the command line.
-    pub fn name(self) -> &'static str {
-        match self {
-            NodeBug::KeepsNoRecords => "keeps-no-records",
-            NodeBug::ReadyAfterReplay => "ready-after-replay",
-        }
-    }
-
-    /// Its row in `tests/known-failures.md`.
-    pub fn row(self) -> u8 {
-        match self {
-            NodeBug::KeepsNoRecords => 40,
-            NodeBug::ReadyAfterReplay => 68,
-        }
+balsa_raft_core::planted_bugs! {
+    /// A bug in a part of the node that the simulator imitates: its transport or its server.
+    pub enum NodeBug {
+        /// Nodes do not record the members' storage ids, so a handshake accepts a wiped disk, and a
+        /// node with an empty data directory cannot learn from a peer that it existed before. etcd
+        /// keeps no such record: its operators must remove a wiped member and add it as a new one.
+        KeepsNoRecords = "keeps-no-records", row 40;
+        /// A node is ready as soon as it has applied the commit index that it knows, without a read
+        /// index. The recorded commit index is not synced, so it may be old.
+        ReadyAfterReplay = "ready-after-replay", row 68;
     }
 }
 

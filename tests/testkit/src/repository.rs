@@ -66,22 +66,16 @@ pub fn rust() -> Vec<Source> {
     sources
 }
 
-/// The names of the planted bugs, by row id. Each file has two `match` expressions, which map a bug
-/// to its name and to its row number.
+/// The names of the planted bugs, by row id, from the lists in `planted_bugs!`.
 pub fn planted_bugs() -> BTreeMap<String, Vec<String>> {
     let mut by_row: BTreeMap<String, Vec<String>> = BTreeMap::new();
     for path in PLANTED {
         let text = read(path).text;
-        let arms =
-            || text.lines().filter_map(|line| line.trim().strip_suffix(',')?.split_once(" => "));
-        let names: BTreeMap<&str, &str> = arms()
-            .filter_map(|(bug, name)| Some((bug, name.strip_prefix('"')?.strip_suffix('"')?)))
-            .collect();
-        assert!(!names.is_empty(), "{path} names no bug");
-        for (bug, row) in arms() {
-            if let (Ok(row), Some(name)) = (row.parse::<u8>(), names.get(bug)) {
-                by_row.entry(format!("F{row:02}")).or_default().push((*name).to_owned());
-            }
+        let values = text.lines().filter_map(|line| line.strip_suffix(';')?.split_once(" = \""));
+        let bugs: Vec<_> = values.filter_map(|(_, value)| value.split_once("\", row ")).collect();
+        assert!(!bugs.is_empty(), "{path} names no bug");
+        for (name, row) in bugs {
+            by_row.entry(format!("F{row:0>2}")).or_default().push(name.to_owned());
         }
     }
     by_row

@@ -12,8 +12,7 @@ use balsa_sim::mutation::{ALL, Bug, IN_WHOLE_NODES, Mutation, NodeBug, OTHER_PRO
 use balsa_sim::report::{LIVENESS, STARTS_AGAIN};
 use balsa_sim::world::scenarios;
 
-/// The repository's tests check this table against the source of each crate, so it also has the
-/// bugs that are missing from a `Bug::ALL`.
+/// The repository's tests check this table against the source of each crate.
 const KNOWN_FAILURES: &str = include_str!("../../../known-failures.md");
 
 #[test]
