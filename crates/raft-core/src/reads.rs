@@ -223,7 +223,7 @@ impl Raft {
             return;
         }
 
-        reads.in_flight = std::mem::take(&mut reads.waiting);
+        std::mem::swap(&mut reads.in_flight, &mut reads.waiting);
         reads.awaited = reads.begin_round();
 
         let quorum = std::mem::take(&mut reads.quorum);
@@ -295,9 +295,9 @@ impl Raft {
         leader.reads.quorum =
             responded.map(|(id, _)| *id).filter(|id| voters.is_voter(*id)).collect();
 
-        let reads = std::mem::take(&mut leader.reads.in_flight);
+        let mut reads = std::mem::take(&mut leader.reads.in_flight);
         leader.reads.delay = BatchingDelay::new(self.now, reads.len(), leader.reads.waiting.len());
-        for read in reads {
+        for read in reads.drain(..) {
             match read.origin {
                 ReadOrigin::Local(ticket) => {
                     fx.push(Effect::Respond { ticket, reply: Reply::ReadAt(read.index) });
@@ -306,6 +306,11 @@ impl Raft {
                     self.send(node, Body::ReadIndexReply { id, index: Some(read.index) }, fx);
                 }
             }
+        }
+
+        // Keep the allocation for a later round.
+        if let Role::Leader(leader) = &mut self.role {
+            leader.reads.in_flight = reads;
         }
     }
 

@@ -113,12 +113,16 @@ impl Clock {
 struct Buffers<R> {
     inboxes: Inboxes,
     output: Output<R>,
+    completed: CompletedCalls<R>,
 }
+
+/// Calls with their results. Their callers are woken after the lock of the pending calls is released.
+type CompletedCalls<R> = Vec<(Caller<R>, Result<Completion<R>, RequestError>)>;
 
 impl<R> Buffers<R> {
     /// Empty buffers.
     fn new() -> Buffers<R> {
-        Buffers { inboxes: Inboxes::default(), output: Output::new() }
+        Buffers { inboxes: Inboxes::default(), output: Output::new(), completed: Vec::new() }
     }
 }
 
@@ -348,7 +352,7 @@ impl<R> WorkerContext<R> {
         start: Instant,
         run: impl FnOnce(Time, &mut Inboxes, &mut Output<R>) -> Result<bool, FatalError>,
     ) -> Result<bool, FatalError> {
-        let Buffers { inboxes, output } = buffers;
+        let Buffers { inboxes, output, completed } = buffers;
         if let (Worker::Log, Some(tracer)) = (worker, self.tracer.get()) {
             lock(tracer).begin_sync();
         }
@@ -364,7 +368,7 @@ impl<R> WorkerContext<R> {
                 let finished = lock(tracer).ran(output);
                 drop(finished);
             }
-            self.route(output);
+            self.route(output, completed);
         }
         result
     }
@@ -412,7 +416,7 @@ impl<R> WorkerContext<R> {
             lock(&self.raft).worker.abandon(&mut buffers.inboxes.raft, &mut output);
         }
         drop(buffers);
-        self.respond(&mut output.outgoing);
+        self.respond(&mut output.outgoing, &mut Vec::new());
     }
 
     fn run_raft_with<'a>(
@@ -465,7 +469,7 @@ impl<R> WorkerContext<R> {
     }
 
     /// Routes a worker's output to the other workers, to peers and to callers.
-    fn route(&self, output: &mut Output<R>) {
+    fn route(&self, output: &mut Output<R>, completed: &mut CompletedCalls<R>) {
         let is_urgent = Worker::ALL.map(|worker| output.is_urgent_for(worker));
         if is_urgent.contains(&true) || !output.apply.is_empty() {
             output.route(&mut lock(&self.inboxes));
@@ -476,7 +480,7 @@ impl<R> WorkerContext<R> {
             }
         }
         self.send(&mut output.outgoing);
-        self.respond(&mut output.outgoing);
+        self.respond(&mut output.outgoing, completed);
         // Run the Raft worker last, so that the responses above are not delayed by it.
         if is_urgent[Worker::Raft as usize] {
             self.run_raft();
@@ -499,7 +503,7 @@ impl<R> WorkerContext<R> {
     }
 
     /// Delivers notices to the observer and responses to callers.
-    fn respond(&self, outgoing: &mut Outgoing<R>) {
+    fn respond(&self, outgoing: &mut Outgoing<R>, completed: &mut CompletedCalls<R>) {
         for notice in outgoing.notices.drain(..) {
             match &notice {
                 &Notice::RoleChanged { role, term, leader } => {
@@ -519,9 +523,9 @@ impl<R> WorkerContext<R> {
             let mut calls = lock(&self.calls);
             let complete =
                 |Response { call, result }| Some((calls.as_mut()?.complete(call)?, result));
-            let completed: Vec<_> = outgoing.responses.drain(..).filter_map(complete).collect();
+            completed.extend(outgoing.responses.drain(..).filter_map(complete));
             drop(calls);
-            for ((caller, _guard), result) in completed {
+            for ((caller, _guard), result) in completed.drain(..) {
                 if matches!(result, Ok(Completion::Written { .. } | Completion::Committed(_))) {
                     self.completed_writes.fetch_add(1, Ordering::Relaxed);
                 }
@@ -740,7 +744,7 @@ impl<R> WorkerThread<R> {
         // Close the stores before responding, so that a caller can reopen them as soon as it has
         // its response.
         drop(worker);
-        context.respond(&mut output.outgoing);
+        context.respond(&mut output.outgoing, &mut Vec::new());
         result
     }
 }
