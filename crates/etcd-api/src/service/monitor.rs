@@ -62,8 +62,6 @@ const SPACE_WAIT: Duration = Duration::from_millis(500);
 /// The maximum number of prefixes in a list.
 const MAX_PREFIXES: usize = 100;
 
-/// The most names in a request to bar joins.
-const MAX_BARRED: usize = 100;
 /// Kubernetes limits the name of a pod to this length.
 const MAX_NAME_BYTES: usize = 253;
 
@@ -380,12 +378,11 @@ impl Monitor for MonitorHandler {
         authorized.map_err(status::from_error)?;
 
         let wire::BarJoinsRequest { barred, admitted } = request.into_inner();
-        if barred.len() > MAX_BARRED || barred.iter().any(|name| name.len() > MAX_NAME_BYTES) {
-            let limits =
-                format!("at most {MAX_BARRED} names of {MAX_NAME_BYTES} bytes can be barred");
-            return Err(Status::invalid_argument(limits));
+        if barred.iter().any(|name| name.len() > MAX_NAME_BYTES) {
+            return Err(Status::invalid_argument(format!("a name exceeds {MAX_NAME_BYTES} bytes")));
         }
-        context.backend.cluster().replica().bar_joins(barred, &admitted.into_iter().collect());
+        let replica = context.backend.cluster().replica();
+        replica.bar_joins(&barred, &admitted).map_err(Status::resource_exhausted)?;
         Ok(Response::new(wire::BarJoinsResponse { member: context.backend.header().member.0 }))
     }
 }

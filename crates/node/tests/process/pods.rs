@@ -1,13 +1,17 @@
 //! What the Helm chart asks of `balsa` and `kvctl`. `deploy/test` runs the chart itself.
 
 use std::fs::{self, File};
+use std::ops::Range;
 use std::path::Path;
 use std::process::{Command, Output};
 
+use balsa_proto::balsa::monitor::v1::BarJoinsRequest;
+use balsa_proto::balsa::monitor::v1::monitor_client::MonitorClient;
 use balsa_testkit::binaries::kvctl;
 use balsa_testkit::process::cli::{Running, run};
-use balsa_testkit::process::{Cluster, Load};
+use balsa_testkit::process::{Cluster, Load, connect};
 use balsa_testkit::wait::until_blocking;
+use tonic::Code;
 
 use crate::joining::{assert_exits, joining_nodes, set, start, wait_for_voters};
 
@@ -65,6 +69,26 @@ async fn a_pod_that_starts_late_cannot_overtake_a_scale_down() {
 
     run(&endpoint, "member scale-down pod --from 1 --to 2");
     wait_for_voters(&mut cluster, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_barred_names_of_all_scale_downs_have_one_limit() {
+    let mut cluster = joining_nodes(1, 1);
+    start(&mut cluster, &[0]);
+    let endpoint = cluster.endpoints().remove(0);
+    run(&endpoint, "put a b");
+    let mut monitor = MonitorClient::new(connect(&endpoint).await);
+    let mut bar = async |barred: Range<u32>, admitted: Range<u32>| {
+        let [barred, admitted] =
+            [barred, admitted].map(|pods| pods.map(|pod| format!("pod-{pod}")).collect());
+        let response = monitor.bar_joins(BarJoinsRequest { barred, admitted }).await;
+        response.map_or_else(|status| status.code(), |_| Code::Ok)
+    };
+
+    assert_eq!(bar(0..600, 0..0).await, Code::Ok);
+    assert_eq!(bar(0..1000, 0..0).await, Code::Ok);
+    assert_eq!(bar(1000..1001, 0..0).await, Code::ResourceExhausted);
+    assert_eq!(bar(1000..1001, 0..1).await, Code::Ok);
 }
 
 /// Each node has a separate `/etc/hosts`, which simulates its DNS cache.

@@ -13,7 +13,7 @@
 //! A leader that is asked to remove itself transfers leadership first, and the next leader removes
 //! it. This spares the cluster an election timeout.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -40,6 +40,8 @@ use crate::workers::CallError;
 
 /// How long a name stays barred. It is twice Helm's default timeout for an upgrade.
 const BAR_TIME: Duration = Duration::from_secs(600);
+/// How many names may be barred at a time.
+const MAX_BARRED: usize = 1000;
 
 /// What a node needs to admit, change and remove members.
 pub(crate) struct Admission {
@@ -97,11 +99,24 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     /// A node that joins just before its machine is deleted would be a dead voter, and could cost
     /// the cluster its quorum. Only the leader's list has an effect, and the list is not stored. So
     /// call this on every member.
-    pub fn bar_joins(&self, barred: Vec<String>, admitted: &BTreeSet<String>) {
+    ///
+    /// # Errors
+    ///
+    /// If too many names would be barred. No name is added then.
+    pub fn bar_joins(&self, barred: &[String], admitted: &[String]) -> Result<(), String> {
         let now = Instant::now();
         let mut names = lock(&self.admission.barred);
-        names.retain(|name, until| now < *until && !admitted.contains(name));
-        names.extend(barred.into_iter().map(|name| (name, now + BAR_TIME)));
+        names.retain(|_, until| now < *until);
+        for name in admitted {
+            names.remove(name);
+        }
+
+        let added = barred.iter().filter(|name| !names.contains_key(*name)).count();
+        if names.len() + added > MAX_BARRED {
+            return Err(format!("at most {MAX_BARRED} names can be barred at a time"));
+        }
+        names.extend(barred.iter().map(|name| (name.clone(), now + BAR_TIME)));
+        Ok(())
     }
 
     async fn send_to_leader(&self, change: &MemberChange, left: Duration) -> ChangeOutcome {
