@@ -79,7 +79,7 @@ pub use fence::{fence, is_fence_id, unfence};
 pub use progress::ProgressBar;
 pub use rebuild::{Rebuild, RebuildConfig, RebuildPlan, RebuildState, Survivor};
 pub use record::{Recorder, RecorderConfig, RecorderStatus};
-pub use replace::{replace_encrypted_snapshot, replace_snapshot};
+pub use replace::replace_snapshot;
 pub use restore::{REVISION_BUMP, RestorePoint, RestoreReport, RestoreRequest};
 pub use standby::{Standby, lag};
 pub use time::Timestamp;

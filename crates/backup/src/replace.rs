@@ -14,21 +14,9 @@ use crate::error::Error;
 ///
 /// # Errors
 ///
-/// [`Error::Rejected`] if the histories differ, or [`Error::File`]. Both files are kept then.
-pub fn replace_snapshot(old: &Path, new: &Path) -> Result<(), Error> {
-    replace_encrypted_snapshot(old, new, None)
-}
-
-/// Like [`replace_snapshot`], for files that may be encrypted.
-///
-/// # Errors
-///
-/// Those of [`replace_snapshot`], and [`Error::Key`] if the key of either file is missing.
-pub fn replace_encrypted_snapshot(
-    old: &Path,
-    new: &Path,
-    keys: Option<&KeyFile>,
-) -> Result<(), Error> {
+/// [`Error::Rejected`] if the histories differ, [`Error::Key`] if the key of either file is missing,
+/// or [`Error::File`]. Both files are kept then.
+pub fn replace_snapshot(old: &Path, new: &Path, keys: Option<&KeyFile>) -> Result<(), Error> {
     let open =
         |path| SnapshotFile::unverified(File::open(path).map_err(Error::file(path))?, path, keys);
     let later = open(new)?;

@@ -18,20 +18,30 @@ pub(crate) fn print(bytes: &[u8]) -> Result<(), Failure> {
         Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => {
             Err(Failure { exit: ExitKind::OutputClosed, ..Failure::reported() })
         }
-        Err(error) => {
-            Err(Failure::new(ExitKind::Error, format!("cannot write to standard output: {error}")))
-        }
+        Err(error) => Err(output_failure(error)),
     }
+}
+
+fn output_failure(error: impl Display) -> Failure {
+    Failure::new(ExitKind::Error, format!("cannot write to standard output: {error}"))
 }
 
 /// Takes standard output for binary data. Whatever is [printed](print()) from now on, such as a
 /// password prompt, goes to stderr.
 ///
 /// # Errors
-/// The descriptors cannot be duplicated.
-pub(crate) fn take_stdout() -> std::io::Result<File> {
-    let output = std::io::stdout().as_fd().try_clone_to_owned()?;
-    rustix::stdio::dup2_stdout(std::io::stderr())?;
+/// It is a terminal, or the descriptors cannot be duplicated. `what` names the data in the error.
+pub(crate) fn take_stdout(what: &str) -> Result<File, Failure> {
+    // A terminal would change the line breaks in the data.
+    if std::io::stdout().is_terminal() {
+        return Err(Failure::new(
+            ExitKind::BadArguments,
+            format!("cannot write {what} to a terminal"),
+        )
+        .with_hint("redirect the output, and run `kubectl exec` or `docker exec` without -t"));
+    }
+    let output = std::io::stdout().as_fd().try_clone_to_owned().map_err(output_failure)?;
+    rustix::stdio::dup2_stdout(std::io::stderr()).map_err(output_failure)?;
     Ok(output.into())
 }
 

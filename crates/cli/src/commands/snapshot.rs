@@ -4,13 +4,13 @@
 
 use std::ffi::OsString;
 use std::fs::File;
-use std::io::{self, IsTerminal, Read, Write};
+use std::io::{self, Read, Write};
 use std::path::Path;
 use std::time::Duration;
 
 use balsa_backup::{
     Error, KeyFile, PartialFile, ProgressBar, SnapshotFile, SnapshotHash, SnapshotWriter, Upload,
-    is_encrypted, replace_encrypted_snapshot,
+    is_encrypted, replace_snapshot,
 };
 use balsa_proto::etcdserverpb::{SnapshotRequest, StatusRequest};
 use tokio::time::{Instant, sleep, timeout};
@@ -55,7 +55,7 @@ pub(crate) async fn run(
         return Err(bad_arguments("snapshot save expects one argument <filename>"));
     };
 
-    let pipe = (word == "-").then(open_pipe).transpose()?;
+    let pipe = (word == "-").then(|| terminal::take_stdout("a snapshot")).transpose()?;
     let settings = Settings::resolve(globals)?;
     if settings.endpoints.len() > 1 {
         let all = settings.endpoints.join(" ");
@@ -158,7 +158,7 @@ async fn save(
     let version = download(settings, file.as_file(), keys, path, replaces).await?;
     file.persist().map_err(write_failure(path))?;
     if must_compare {
-        replace_encrypted_snapshot(path, new.as_ref(), keys)?;
+        replace_snapshot(path, new.as_ref(), keys)?;
     }
     Ok(version)
 }
@@ -171,15 +171,6 @@ fn check_key(path: &Path, keys: Option<&KeyFile>) -> Result<(), Failure> {
         Ok(Err(error @ Error::Key(_))) => Err(Failure::from(error).with_hint(hint)),
         _ => Ok(()),
     }
-}
-
-fn open_pipe() -> Result<File, Failure> {
-    // A terminal would change the line breaks in the data.
-    if io::stdout().is_terminal() {
-        return Err(bad_arguments("cannot write a snapshot to a terminal")
-            .with_hint("redirect the output, and run `kubectl exec` or `docker exec` without -t"));
-    }
-    terminal::take_stdout().map_err(write_failure(Path::new(STDOUT)))
 }
 
 /// Writes the snapshot to `output` and verifies it. Returns the server's version. `replaces` says

@@ -15,7 +15,7 @@ mod archive;
 mod collect;
 
 use std::fs::{self, File};
-use std::io::{self, IsTerminal as _, Write as _};
+use std::io::{self, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
@@ -39,7 +39,7 @@ pub(crate) async fn run(globals: &GlobalFlags, args: &ReportArgs) -> Result<(), 
     let time = humantime::format_rfc3339_seconds(now.max(SystemTime::UNIX_EPOCH)).to_string();
     let name = format!("balsa-report-{}", time.replace(['-', ':'], ""));
     let path = args.file.clone().unwrap_or_else(|| PathBuf::from(format!("{name}.tar.gz")));
-    let pipe = (path == Path::new("-")).then(open_pipe).transpose()?;
+    let pipe = (path == Path::new("-")).then(|| terminal::take_stdout("a report")).transpose()?;
     let place = if pipe.is_some() { "standard output".into() } else { path.to_string_lossy() };
     if pipe.is_none() && path.exists() {
         return Err(bad_arguments(&format!("{place} already exists")).with_hint("name a new file"));
@@ -171,16 +171,6 @@ fn member_files(members: Vec<Findings>) -> Vec<(String, String)> {
         directories.push(directory);
     }
     files
-}
-
-fn open_pipe() -> Result<File, Failure> {
-    if io::stdout().is_terminal() {
-        return Err(bad_arguments("cannot write a report to a terminal")
-            .with_hint("redirect the output, and run `kubectl exec` or `docker exec` without -t"));
-    }
-    terminal::take_stdout().map_err(|error| {
-        Failure::new(ExitKind::Error, format!("cannot write to standard output: {error}"))
-    })
 }
 
 /// Writes a new file that only its owner can read. A failure leaves no partial file.
