@@ -88,13 +88,25 @@ async fn a_write_is_one_trace_over_three_members() {
     assert!(names.iter().eq(["admission", "etcdserverpb.KV/Range", "read index", "respond"]));
     let traces = collector.received.borrow().spans.iter().map(|span| span.trace).collect();
     assert_eq!(BTreeSet::from([1, 2, 4]), traces);
+}
 
-    // A member flushes its spans on shutdown, unless the collector takes too long.
-    client.put(traced(put(), 5, true)).await.expect("put");
-    cluster.process(leader).stop(STEP_TIMEOUT).expect("stop node");
-    let is_last_call = |span: &Span| span.trace == 5 && span.name == PUT;
-    let has_arrived = collector.received.borrow().spans.iter().any(is_last_call);
-    assert!(has_arrived || cluster.log(leader).contains("failed to flush the last traces"));
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_sends_its_last_spans_when_it_stops() {
+    let collector = Collector::start(ports::address());
+    let flags = collector.flags();
+    // No batch becomes due by itself, so only the shutdown can send the spans.
+    let env = [("OTEL_BSP_SCHEDULE_DELAY", "3600000".into())];
+    let mut cluster = Cluster::unstarted(1, &[&flags[0], &flags[1]], &env);
+
+    // A member waits only a second for the collector, which a busy machine may exceed.
+    let stop_after_a_put = async || {
+        cluster.start_all().await;
+        let mut client = KvClient::new(connect(&cluster.endpoints()[0]).await);
+        client.put(traced(put(), 1, true)).await.expect("put");
+        cluster.process(0).stop(STEP_TIMEOUT).expect("stop node");
+        collector.received.borrow().spans.iter().any(|span| span.name == PUT)
+    };
+    until("a shutdown that sends the span of a put", stop_after_a_put).await;
 }
 
 /// The exporter reads the variable for compression itself, and the log's level must not filter spans.
