@@ -1,4 +1,4 @@
-//! The start of the key-value store, from its settings to a ready node. [`KvService::start`] lists
+//! The start of the key-value store, from its settings to a running node. [`KvService::start`] lists
 //! the steps in their order.
 
 use std::sync::Arc;

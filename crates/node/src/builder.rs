@@ -22,10 +22,10 @@ use balsa_raft_runtime::{ConfigError, ReplacementOutcome, Settings, StartError};
 use balsa_raft_storage::memory::{MemoryDisk, MemoryState};
 use balsa_raft_storage::{StateStore, StorageError};
 
-use crate::encryption::BackupKeys;
+use crate::backups::encryption::BackupKeys;
+use crate::backups::restore::{ClusterRole, InitialBackup};
 use crate::etcd_files;
 use crate::node::Node;
-use crate::restore::{ClusterRole, InitialBackup};
 
 /// The application name of the key-value store. Data directories record it and peers exchange it,
 /// so that different applications are never mixed.
@@ -485,7 +485,7 @@ impl NodeBuilder {
     fn into_parts(mut self) -> Result<(Settings, NodeState, KvConfig), NodeStartError> {
         #[cfg(feature = "server")]
         if !matches!(self.backup, Some(BackupSource::Archive(..))) {
-            crate::supersession::forget(&self.settings.data_dir)?;
+            crate::backups::supersession::forget(&self.settings.data_dir)?;
         }
         match self.backup.take() {
             None => {}

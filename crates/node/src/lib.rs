@@ -57,18 +57,10 @@
 //! A node that is built with `rocksdb` can take over the data directory of a node that is built
 //! without it, but not the other way round. The two builds cannot be mixed in one cluster.
 
-#[cfg(feature = "server")]
-mod adopt;
+mod backups;
 mod builder;
-mod encryption;
 mod etcd_files;
-mod export;
 mod node;
-#[cfg(feature = "server")]
-mod rebuild;
-mod restore;
-#[cfg(feature = "server")]
-mod supersession;
 
 pub use balsa_client::metrics;
 pub use balsa_kv_service::{Client, Consistency, Error, SharedError};
@@ -98,9 +90,9 @@ pub mod backup {
     pub use balsa_raft_runtime::offline::StoppedMember;
 
     #[cfg(feature = "server")]
-    pub use crate::export::rescue_encrypted;
-    pub use crate::export::{ExportError, ExportReport, RescueOptions, export, rescue};
-    pub use crate::restore::{RestoreError, RestoreReport, RestoreSource};
+    pub use crate::backups::export::rescue_encrypted;
+    pub use crate::backups::export::{ExportError, ExportReport, RescueOptions, export, rescue};
+    pub use crate::backups::restore::{RestoreError, RestoreReport, RestoreSource};
 }
 
 /// Members, their status and their alarms: [`Client::cluster`] and [`Client::maintenance`].

@@ -16,7 +16,6 @@ mod auth;
 mod backup;
 mod browse;
 mod changes;
-mod defragment;
 mod kv;
 mod leases;
 mod lists;
@@ -216,7 +215,7 @@ pub struct Cluster<'a> {
 /// A node's status, alarms, hashes, backups and defragmentation; see [`Client::maintenance`].
 #[derive(Clone, Copy, Debug)]
 pub struct Maintenance<'a> {
-    backend: &'a Backend,
+    pub(crate) backend: &'a Backend,
 }
 
 impl Client {
@@ -361,7 +360,7 @@ pub(crate) struct Inner {
     /// Held while the history is hashed.
     hashing: Arc<Mutex<()>>,
     /// Held while the state is defragmented.
-    defragmenting: Arc<Mutex<()>>,
+    pub defragmenting: Arc<Mutex<()>>,
     backups: Arc<Semaphore>,
     /// The server's handler for requests on the peer port, set by [`Backend::serve_peers`].
     pub peer_handler: OnceLock<Box<dyn PeerHandler>>,

@@ -8,6 +8,7 @@
 //! Each member reserves enough disk space for a small [delete](deletes). Otherwise nobody could
 //! remove the data that has filled the disk.
 
+mod defragment;
 pub(crate) mod deletes;
 pub(crate) mod jobs;
 pub(crate) mod quota;

@@ -24,7 +24,7 @@ fn the_libraries_of_the_store_know_neither_flags_nor_the_prefix_of_errors() {
     let store = ["kv-service/src", "kv-statemachine/src", "kv-types/src"];
     forbid(&["--", "etcdserver:"], &store, &["kv-types/src/messages.rs"]);
     // The text format of age begins with dashes.
-    let exceptions = ["node/src/bin", "node/src/encryption.rs"];
+    let exceptions = ["node/src/bin", "node/src/backups/encryption.rs"];
     forbid(&["--"], &["client/src", "etcd-api/src", "node/src"], &exceptions);
 }
 

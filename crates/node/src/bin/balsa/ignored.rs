@@ -2,7 +2,7 @@
 //!
 //! Some flags only apply at bootstrap. As in etcd, a node that has data ignores them, and they
 //! often stay in place for years. An operator who edits one may believe that the change took
-//! effect, so a mismatch is logged as a warning.
+//! effect, so a mismatch is logged as a warning. An invalid value stops only a node without data.
 
 use std::collections::BTreeSet;
 

@@ -1,9 +1,14 @@
 //! Runs a node until a signal stops it.
 //!
+//! [`start`] has the steps from a prepared data directory to a server that listens for clients.
+//! That server holds requests back until the node is ready, which [`announce`] then reports.
+//! [`run_until_stopped`] waits for the end, and shuts both down.
+//!
 //! Sometimes the node must start over: after a repair, after an interrupted rebuild, or when a read
 //! replica must join again. The program then calls `exec` on itself. That discards all state of the
 //! old node, keeps the process id, and needs no supervisor.
 
+use std::ops::ControlFlow;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -175,13 +180,31 @@ async fn wait_until_unused(path: &Path) {
 }
 
 async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCode, RunError> {
+    match start(config, stop).await? {
+        ControlFlow::Continue(running) => run_until_stopped(running, config, stop).await,
+        ControlFlow::Break(code) => Ok(code),
+    }
+}
+
+/// A node and the server of its clients.
+struct Running {
+    node: Node,
+    server: Server,
+    pid_file: Option<PidFile>,
+}
+
+/// Starts the node and its server. A request to stop ends this early, with an exit code.
+async fn start(
+    config: &mut Settings,
+    stop: &mut StopRequests,
+) -> Result<ControlFlow<ExitCode, Running>, RunError> {
     // With `--socket-reuse-port`, a new process may start before the old one stops, as with etcd.
     // It binds its ports only after the old one has released the data directory. Otherwise it would
     // receive connections that it cannot serve.
     if config.grpc.port_sharing == PortSharing::Shared {
         tokio::select! {
             () = wait_until_unused(&config.data_dir) => {}
-            _ = stop.requested() => return Ok(ExitCode::SUCCESS),
+            _ = stop.requested() => return Ok(ControlFlow::Break(ExitCode::SUCCESS)),
         }
     }
 
@@ -189,7 +212,7 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
         found = discovery::find_initial_members(config) => found?,
         why = stop.requested() => {
             tracing::info!(why, "stopped during discovery");
-            return Ok(ExitCode::SUCCESS);
+            return Ok(ControlFlow::Break(ExitCode::SUCCESS));
         }
     }
 
@@ -207,10 +230,8 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
         tracing::info!(%address, "setting member local address");
     }
 
-    let traces = log::traces();
-
     let metrics = Metrics::new(&config.name, config.metrics_level)
-        .with_traces(traces.clone())
+        .with_traces(log::traces())
         .with_lost_log_lines(log::lost_lines)
         .with_tls("client", client_tls.as_ref())
         .with_tls("peer", config.grpc.tls.as_ref());
@@ -229,7 +250,8 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
         why = stop.requested() => {
             tracing::info!(why, "stopping before the node is up");
             cancel.cancel();
-            return Ok(stop_in_time(stop_after_start(starting), stop).await.unwrap_or(EXIT_FAILURE.into()));
+            let code = stop_in_time(stop_after_start(starting), stop).await;
+            return Ok(ControlFlow::Break(code.unwrap_or(EXIT_FAILURE.into())));
         }
     };
 
@@ -246,14 +268,21 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
         let listeners = Listeners { clients, http, metrics: for_metrics };
         Ok((Server::start(listeners, node.client(), metrics, &config.api)?, pid_file))
     });
-    let (server, pid_file) = match started {
-        Ok(started) => started,
+    match started {
+        Ok((server, pid_file)) => Ok(ControlFlow::Continue(Running { node, server, pid_file })),
         Err(error) => {
             let _ = node.stop().await;
-            return Err(error);
+            Err(error)
         }
-    };
+    }
+}
 
+/// Serves until the node ends or is asked to stop, and then shuts it down.
+async fn run_until_stopped(
+    Running { node, server, pid_file }: Running,
+    config: &Settings,
+    stop: &mut StopRequests,
+) -> Result<ExitCode, RunError> {
     let traffic = if config.listen_http.is_empty() { "grpc+http" } else { "grpc" };
     let encryptions = config.listen_client.iter().map(|(_, encryption)| *encryption);
     let clients = server.addresses().iter().cloned().zip(encryptions).collect();
@@ -285,7 +314,7 @@ async fn serve(config: &mut Settings, stop: &mut StopRequests) -> Result<ExitCod
         } else {
             node.stop().await
         };
-        if let Some(traces) = traces {
+        if let Some(traces) = log::traces() {
             traces.shutdown().await;
         }
         match ended.unwrap_or(stopped) {

@@ -24,8 +24,8 @@ use balsa_raft_runtime::identity::ClusterRecord;
 use balsa_raft_runtime::offline::{ReplayError, ReplaySource, Rescue, StoppedMember};
 use balsa_raft_storage::{DirectoryId, SnapshotSource, StorageError};
 
+use super::encryption::BackupKeys;
 use crate::builder::{APPLICATION, APPLICATION_WITHOUT_ROCKSDB, StorePurpose, open_store};
-use crate::encryption::BackupKeys;
 
 /// The temporary store sizes its cache and its buffers for at most this much memory.
 const MEMORY_BYTES: u64 = 512 * 1024 * 1024;

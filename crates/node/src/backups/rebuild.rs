@@ -19,9 +19,9 @@ use balsa_raft_storage::SnapshotStore;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::restore::{ClusterRole, Importer};
+use super::supersession::SupersessionCheck;
 use crate::builder::{BackupSource, NodeBuilder};
-use crate::restore::{ClusterRole, Importer};
-use crate::supersession::SupersessionCheck;
 
 /// The pause between two attempts to use the archive.
 const BACKOFF: Duration = Duration::from_millis(500);
@@ -167,7 +167,7 @@ impl InitialState for InitialArchive {
             RebuildState::Restored => {
                 let rebuild = self.rebuild();
                 let database = rebuild.database().ok_or_else(|| self.unusable(NEEDS_JOIN))?;
-                self.importer.check_root(database).map_err(|why| self.unusable(why))?;
+                self.importer.check(database).map_err(|why| self.unusable(why))?;
                 Ok(Availability::Ready)
             }
         }

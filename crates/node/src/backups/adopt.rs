@@ -1,6 +1,6 @@
 //! Adopts etcd's data directory at startup, so that `balsa` can be started in etcd's place.
 //!
-//! An adoption is a [restore](crate::restore) that keeps the members and their ids from etcd's
+//! An adoption is a [restore](super::restore) that keeps the members and their ids from etcd's
 //! directory. It does not change the contents of [etcd's files](crate::etcd_files). The steps are:
 //!
 //! 1. Record that a conversion is in progress. While this record exists, no node starts on the
@@ -37,9 +37,9 @@ use balsa_raft_runtime::directory::{DataDir, Owner, PendingOperation, Restore};
 use balsa_raft_runtime::membership::{InitialMember, bootstrap_with_ids};
 use serde_json::Value;
 
+use super::restore::{ClusterRole, RestoreError, RestoreReport, open_unused, read_complete_member};
 use crate::builder::NodeBuilder;
 use crate::etcd_files::{ADOPTED_DATABASE, ETCD_DATABASE, ETCD_WAL, create_guard, exists};
-use crate::restore::{ClusterRole, RestoreError, RestoreReport, open_unused, read_complete_member};
 
 const AMBIGUOUS_PASSWORD: &str = "etcd has authentication disabled, and has ignored the root \
     password that is set, for example in ETCD_ROOT_PASSWORD. Nothing was changed. To go on serving \

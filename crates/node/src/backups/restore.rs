@@ -30,8 +30,8 @@ use balsa_raft_runtime::{Availability, InitialState, StartError};
 use balsa_raft_storage::{RawStateMachine, SnapshotStore, StorageError};
 use bytes::Bytes;
 
+use super::encryption::{BackupKeys, BackupReader, EncryptedBackup, is_encrypted};
 use crate::builder::{NodeBuilder, NodeSettingNames, StorePurpose, open_store};
-use crate::encryption::{BackupKeys, BackupReader, EncryptedBackup, is_encrypted};
 use crate::etcd_files::{ETCD_DATABASE, ETCD_WAL, create_guard, wal_files};
 
 /// What to restore from.
@@ -179,7 +179,7 @@ impl NodeBuilder {
         let owner = settings.bootstrap_owner()?;
         let OpenBackup { path, mut file, checked } = backup;
         let importer = self.importer(role)?;
-        importer.check_root(&mut file).map_err(|why| unusable(&path, why))?;
+        importer.check(&mut file).map_err(|why| unusable(&path, why))?;
         let file = ProgressReader::new(file, progress).map_err(|error| unusable(&path, error))?;
 
         let data_dir = &settings.data_dir;
@@ -295,8 +295,9 @@ pub(crate) struct Importer {
 }
 
 impl Importer {
-    /// Checks that the root password, if there is one, will protect the restored cluster.
-    pub(crate) fn check_root(&self, database: impl Read + Seek) -> Result<(), String> {
+    /// Checks that the database may be restored: the root password, if there is one, must protect
+    /// the restored cluster.
+    pub(crate) fn check(&self, database: impl Read + Seek) -> Result<(), String> {
         let Some(password) = &self.root_password else { return Ok(()) };
         let auth = BackupAuth::read(database).map_err(|error| error.to_string())?;
         password.check_backup(&auth).map_err(|error| error.to_string())
@@ -408,7 +409,7 @@ impl InitialState for InitialBackup {
         let file = self.open()?;
         let checked = file.check().and_then(|()| file.reader());
         let database = checked.map_err(|error| self.unusable(error))?;
-        self.importer.check_root(database).map_err(|why| self.unusable(why))?;
+        self.importer.check(database).map_err(|why| self.unusable(why))?;
         *lock(&self.verified) = Some(file);
         Ok(())
     }

@@ -5,11 +5,10 @@ use std::time::Duration;
 
 use balsa_kv_statemachine::storage_error;
 use balsa_raft_storage::{StateStore, StorageError};
-
-use super::{Backend, Maintenance};
-use crate::error::Error;
-
 use tokio::time::Instant;
+
+use crate::backend::{Backend, Maintenance};
+use crate::error::Error;
 
 /// How much disk space a snapshot may pin during a defragmentation, in bytes.
 ///
