@@ -18,7 +18,7 @@ ifeq ($(STORE),rocksdb)
 STORE_FEATURES := --features balsa-node/rocksdb,balsa-node/jemalloc
 # Neither build can use the data of the other.
 DEV_FLAGS := --data-dir balsa-dev-rocksdb
-run test: quick-rocksdb
+run test: deps
 else ifneq ($(STORE),memory)
 $(error STORE must be memory or rocksdb)
 endif
@@ -49,9 +49,10 @@ learn: ## Serve the Raft course and its playground on this machine; needs Node.j
 	@exec node console/scripts/learn.mjs $(SIM) $(PORT)
 
 test: ## Run the tests that need only Rust and a C compiler; .ci/run has all that a change must pass
-	@$(if $(STORE_FEATURES),$(WITH_ROCKSDB)) scripts/test $(STORE_FEATURES)
+	$(if $(STORE_FEATURES),$(WITH_ROCKSDB)) $(RUN_TESTS) --tests --workspace $(addprefix --exclude ,$(EXTRAS)) $(STORE_FEATURES)
+	@echo "docs/testing.md lists the tests that this leaves out."
 
-build: deps announce ## Build balsa, kvctl and kvbench for production: optimized, with RocksDB
+build: deps ## Build balsa, kvctl and kvbench for production: optimized, with RocksDB
 	cargo build $(FULL)
 
 install: $(if $(FROM)$(SUDO_USER),,build) ## Install the production server below PREFIX (/usr/local); see docs/install.md
@@ -61,7 +62,18 @@ dist: deps $(addprefix $(TARGET_DIR)/etcd/,benchmark kubebench) ## Build balsa a
 	scripts/dist $(TARGET_DIR) $(TARGET_DIR)/etcd
 	@echo "They are in $(TARGET_DIR)/dist"
 
-check: fmt-check deny clippy ## Check the format, licences and lints
+# --all-targets leaves out the tests that run only when they are named, and overrides --test.
+# --benches includes the unit tests.
+check: deps ## Check the format, licences and lints of the Rust code
+	cargo fmt --all -- --check
+	cd tools && cargo fmt -- --check
+ifneq ($(shell command -v cargo-deny),)
+	cargo deny check --allow duplicate bans licenses sources
+	cargo deny --locked --manifest-path tools/Cargo.toml check --allow license-not-encountered licenses sources
+else
+	@echo "cargo-deny is not installed: licences and sources go unchecked (cargo install --locked cargo-deny)"
+endif
+	cargo clippy $(EVERYTHING) --lib --bins --examples --benches --test '*' -- -D warnings
 
 fmt: ## Format the source
 	cargo fmt --all

@@ -21,6 +21,15 @@ EXTENDED := --locked --features balsa-node/rocksdb,balsa-node/jemalloc,balsa-raf
 # All code, for clippy and rustdoc.
 EVERYTHING := $(EXTENDED),balsa-node/production,balsa-cli/production,balsa-raft-core/serde
 
+# The packages whose tests `make test` leaves to `make test-extras`.
+EXTRAS := balsa-examples balsa-bench
+# cargo-nextest runs the tests of all binaries side by side, and kills a test that hangs. Without the
+# two variables, each test would run cargo to find the programs.
+PROGRAMS = $(foreach name,balsa kvctl,CARGO_BIN_EXE_$(name)="$(abspath $(TARGET_DIR))/debug/$(name)")
+NEXTEST = $(PROGRAMS) cargo nextest run --locked
+CARGO_TEST = $(PROGRAMS) RUST_TEST_THREADS=$${RUST_TEST_THREADS:-10} cargo test --locked --no-fail-fast --quiet
+RUN_TESTS = env -u PROCESS_TESTS_ON $(if $(shell command -v cargo-nextest),$(NEXTEST),$(CARGO_TEST))
+
 # A first build is faster this way. Cargo by itself builds incrementally, and so does
 # `make test CARGO_INCREMENTAL=1`, which reuses those builds.
 export CARGO_INCREMENTAL ?= 0
@@ -54,7 +63,7 @@ ifneq ($(shell command -v ccache),)
 export CXX := ccache g++
 endif
 
-.PHONY: simulator viewer announce quick-rocksdb
+.PHONY: simulator viewer
 
 # The viewer that the simulator puts into its pages. The simulations run without it.
 viewer:
@@ -62,12 +71,6 @@ viewer:
 
 simulator: viewer
 	cargo build $(SIMULATOR)
-
-announce:
-	@scripts/announce-rocksdb "$(TARGET_DIR)/release"
-
-quick-rocksdb: deps
-	@scripts/announce-rocksdb "$(TARGET_DIR)/debug"
 
 $(TARGET_DIR)/etcd/etcd:
 	scripts/etcd "$(abspath $(@D))"

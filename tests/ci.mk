@@ -2,26 +2,31 @@
 
 # The process tests that .ci/run repeats on RocksDB, since they depend on the store. The part
 # `release` of `make test-long` repeats all.
-ON_ROCKSDB := basics:: compaction:: crashes:: durability:: linearizable:: live_copies:: lost_tails:: \
-	offline:: reads:: revision_bump:: wal_dir::
+ON_ROCKSDB := basics|compaction|crashes|durability|linearizable|live_copies|lost_tails|offline|reads|revision_bump|wal_dir
 
-.PHONY: deps check-console test-extras extended test-extended test-console test-docs test-full fmt-check clippy deny lint
+.PHONY: deps lint test-extras extended test-extended test-console test-docs test-full
 
 # Install the system packages for the full build with apt, or list them when not root.
 deps:
 	@scripts/deps
+	@[[ -n $${ROCKSDB_LIB_DIR:-} ]] || echo "A first build of RocksDB takes up to 20 minutes on 2 cores. docs/install.md shows how to link a prebuilt one."
 
-# Check that the bundle of the web console, which is checked in, matches its sources.
-check-console:
+# Lint the shell, Python, Go and TypeScript files, and check that the bundle of the web console, which
+# is checked in, matches its sources.
+lint:
+	scripts/lint $(TARGET_DIR)/etcd
 	@scripts/console check
+	npm --prefix console run --silent check
 
 # Run the doctests, the tests of the examples and benchmarks, and the checks of the repository.
 test-extras:
-	@scripts/test --extras
+	$(NEXTEST) -E '$(foreach name,$(EXTRAS),package($(name)) +) none()'
+	$(NEXTEST) --test repository
+	cargo test --locked --doc --no-fail-fast --quiet
 
 # Build the server with RocksDB and the simulator with its planted bugs. They are copied, since the
 # next quick build replaces them. Compiling their tests in the same command keeps the cores busy.
-extended: quick-rocksdb viewer
+extended: deps viewer
 	cargo build $(EXTENDED) --bin balsa --bin sim --test embedded --test stores --test planted \
 		--example rocksdb_store --test large_state
 	mkdir -p $(EXTENDED_DIR)
@@ -34,15 +39,13 @@ extended: quick-rocksdb viewer
 # Test the stores, the embedded node and a user's state on RocksDB, the course, and the model checker
 # with planted bugs. The simulations that catch planted bugs need the optimized build of `make sim`.
 test-extended: extended
-	$(WITH_ROCKSDB) cargo test $(EXTENDED) --test stores rocksdb
-	$(WITH_ROCKSDB) cargo test $(EXTENDED) --test large_state
-	$(WITH_ROCKSDB) cargo test $(EXTENDED) --test embedded --test planted -- --test-threads=6 --skip mutations::
+	$(WITH_ROCKSDB) cargo nextest run $(EXTENDED) --test stores --test large_state --test embedded --test planted \
+		-E '(not binary(stores) | test(rocksdb)) - test(mutations::)'
 
-# Check the web console's sources, and test it in Chromium against the quick build.
+# Test the web console in Chromium against the quick build.
 test-console: $(SIM_BUILD)
 	@scripts/deps console
 	@scripts/console bundle viewer
-	npm --prefix console run --silent check
 	$(BUILD_QUICK)
 	BALSA_SIM="$(abspath $(SIM))" BALSA_BINARIES="$(abspath $(TARGET_DIR))/debug" npm --prefix console test
 
@@ -69,41 +72,10 @@ test-docs: docs
 	scripts/tutorial $(TARGET_DIR)/debug docs/tutorials/embedding.md embed \
 		'$(abspath $(TARGET_DIR))/debug/examples/serve &' 'until kvctl endpoint health; do sleep 1; done'
 
-# Runs the tests that need RocksDB or etcd on the server $(1), and the process tests that $(2) selects.
-define test-server
-PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --no-fail-fast --test etcd --test storage --test etcdctl -- --test-threads=6
-PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --test process -- --test-threads=6 $(2)
-PROCESS_TESTS_ON="$(abspath $(1))" cargo test --locked --test process -- --ignored live_copies::
-endef
-
 # Run the tests whose outcome depends on RocksDB or etcd.
-# The tests would build kvctl by itself, which compiles its dependencies once more.
-test-full: export CARGO_BIN_EXE_kvctl := $(abspath $(TARGET_DIR))/debug/kvctl
+test-full: export PROCESS_TESTS_ON := $(EXTENDED_DIR)/balsa
 test-full: extended $(TARGET_DIR)/etcd/etcd
 	$(BUILD_QUICK)
-	$(call test-server,$(EXTENDED_DIR)/balsa,$(ON_ROCKSDB))
-	PROCESS_TESTS_ON="$(EXTENDED_DIR)/balsa" PROCESS_TESTS_FLAGS=--log-store=rocksdb \
-		cargo test --locked --test process -- --test-threads=6 crashes:: durability::
-
-# The parts of `check`; it only looks, `make fmt` is what changes files.
-
-fmt-check:
-	cargo fmt --all -- --check
-	cd tools && cargo fmt -- --check
-
-# --all-targets leaves out the tests that run only when they are named, and overrides --test.
-# --benches includes the unit tests.
-clippy: deps
-	cargo clippy $(EVERYTHING) --lib --bins --examples --benches --test '*' -- -D warnings
-
-# Lint the shell, Python and Go files. `make test-console` lints the TypeScript files.
-lint:
-	scripts/lint $(TARGET_DIR)/etcd
-
-deny:
-	@if command -v cargo-deny >/dev/null; then \
-		cargo deny check --allow duplicate bans licenses sources; \
-		cargo deny --locked --manifest-path tools/Cargo.toml check --allow license-not-encountered licenses sources; \
-	else \
-		echo "cargo-deny is not installed: licences and sources go unchecked (cargo install --locked cargo-deny)"; \
-	fi
+	$(NEXTEST) --test etcd --test storage --test etcdctl --test process -E 'not binary(process) | test(/($(ON_ROCKSDB))::/)'
+	$(NEXTEST) --test process --run-ignored only live_copies::
+	PROCESS_TESTS_FLAGS=--log-store=rocksdb $(NEXTEST) --test process crashes:: durability::

@@ -50,8 +50,8 @@ MOVE_FLAGS = --build "$(TARGET_DIR)/compat" --binaries "$(TARGET_DIR)/release" -
 
 # What `make test-long` runs: these parts, or all.
 PARTS ?=
-LONG_PARTS := lints release types libraries large-state nodes upgrade timings sim instructions console kubebench \
-	platforms arm64 packages fuzz faults compat move deploy dist
+LONG_PARTS := lints release libraries nodes upgrade timings sim instructions console platforms arm64 \
+	packages fuzz faults compat move deploy dist
 # What its part `deploy` runs: these sections of deploy/test, or all.
 DEPLOYMENTS ?=
 
@@ -60,7 +60,7 @@ FUZZ_TARGETS ?= frames memberships log snapshots commands installations backups 
 	connections replies certificates archives
 FUZZ_SECONDS ?= 60
 
-.PHONY: test-long bench bench-clients bench-encryption bench-engines bench-neighbours faults doc-check proto-check sim sim-nodes instructions fuzz compat $(LONG_PARTS:%=long-%)
+.PHONY: test-long bench bench-clients bench-encryption bench-engines bench-neighbours faults doc-check sim sim-nodes instructions fuzz compat $(LONG_PARTS:%=long-%)
 
 test-long: ## Run all that .ci/run leaves out, for hours; PARTS="compat fuzz" selects parts (docs/testing.md)
 	$(if $(filter-out $(LONG_PARTS),$(PARTS)),$(error PARTS must be among: $(LONG_PARTS)))
@@ -76,18 +76,22 @@ bench: embedded-clients $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark kubebench
 		--etcd $(TARGET_DIR)/etcd/etcd --clients $(TARGET_DIR)/etcd --check \
 		--loads $(LOADS) --rounds $(ROUNDS) --scale $(SCALE) $(if $(EARLIER),--earlier $(EARLIER),--report $(REPORT))
 
-bench-clients: build ## Compare the CPU time of balsa-client with that of etcd-client
+# Compare the CPU time of balsa-client with that of etcd-client.
+bench-clients: build
 	@scripts/deps engines
 	$(WITH_ROCKSDB) cargo run $(TOOLS) --release --package balsa-clients -- --balsa $(abspath $(BALSA)) --rounds $(ROUNDS)
 
-bench-encryption: ## Measure the CPU time that encryption adds to backups, with the binaries of `make build` or PROFILE=dist
+# Measure the CPU time that encryption adds to backups, with the binaries of `make build` or PROFILE=dist.
+bench-encryption:
 	@scripts/deps
 	$(WITH_ROCKSDB) scripts/bench-encryption $(dir $(BALSA)) $(ROUNDS) $(SCALE)
 
-bench-neighbours: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark) ## Measure how one user's flood delays another user, in Balsa and etcd
+# Measure how one user's flood delays another user, in Balsa and etcd.
+bench-neighbours: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark)
 	$(WITH_ROCKSDB) scripts/bench-neighbours $(dir $(BALSA)) $(TARGET_DIR)/etcd --rounds $(ROUNDS) $(if $(EARLIER),--earlier $(EARLIER))
 
-bench-engines: ## Compare the Raft engine with openraft and d-engine; ARGS="--modes memory" passes flags
+# Compare the Raft engine with openraft and d-engine; ARGS="--modes memory" passes flags.
+bench-engines:
 	@scripts/deps engines
 	$(WITH_ROCKSDB) cargo run $(TOOLS) --release --package balsa-engines -- --rounds $(ROUNDS) $(ARGS)
 
@@ -102,10 +106,15 @@ faults: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Compare Balsa w
 
 ONE_AT_A_TIME := --no-fail-fast -- --test-threads=1 --nocapture
 UPGRADE_TEST := _the_latest_release_
+ON_RELEASE := PROCESS_TESTS_ON="$(abspath $(TARGET_DIR))/release/balsa"
 
-# The binaries without test support, the library without the server, and the remaining packages.
-long-lints: doc-check proto-check
+# Check the generated code. Lint the binaries without test support, the library without the server,
+# and the remaining packages.
+long-lints: doc-check
 	@scripts/deps lints
+	rm -rf $(TARGET_DIR)/generated
+	cargo run $(TOOLS) --package balsa-proto-codegen -- proto $(TARGET_DIR)/generated
+	@diff -rq $(TARGET_DIR)/generated proto/src/generated || { echo "Run \`make proto\`."; exit 1; }
 	cargo clippy $(BINARIES) -- -D warnings
 	cargo clippy --locked --package balsa-examples -- -D warnings
 	cargo clippy $(TOOLS) --all-targets -- -D warnings
@@ -114,32 +123,24 @@ doc-check:
 	RUSTDOC="$(CURDIR)/scripts/rustdoc-check" RUSTDOCFLAGS="-D warnings" \
 		cargo doc $(EVERYTHING) --no-deps --keep-going --document-private-items
 
-proto-check:
-	rm -rf $(TARGET_DIR)/generated
-	cargo run $(TOOLS) --package balsa-proto-codegen -- proto $(TARGET_DIR)/generated
-	@diff -rq $(TARGET_DIR)/generated proto/src/generated || { echo "Run \`make proto\`."; exit 1; }
-
 # The tests would otherwise spend minutes on replacing this kvctl with one that lacks S3.
 long-release long-nodes long-timings: export CARGO_BIN_EXE_kvctl := $(abspath $(TARGET_DIR))/release/kvctl
 
 long-release: build $(TARGET_DIR)/etcd/etcd
-	$(call test-server,$(TARGET_DIR)/release/balsa)
+	$(ON_RELEASE) cargo test --locked --no-fail-fast --test etcd --test storage --test etcdctl --test process -- --test-threads=6
+	$(ON_RELEASE) cargo test --locked --test process -- --ignored live_copies::
 	cargo test $(FULL) --no-fail-fast --test api --test embedded
 
-long-types:
-	cargo test $(TOOLS) --package balsa-compat-types
+# This includes the test of a user's own state of 1 GB in RocksDB, which runs an example.
+LARGE_STATE := --locked --package balsa-raft --features rocksdb-example --test large_state
 
-long-libraries: deps announce
+long-libraries: deps
 	$(WITH_ROCKSDB) cargo test --locked --release --features balsa-raft-storage/rocksdb --tests \
 		--workspace $(addprefix --exclude balsa-,node cli bench) $(ONE_AT_A_TIME) --ignored
 	$(WITH_ROCKSDB) cargo test --locked --package balsa-raft-storage --features rocksdb --lib rocksdb
 	cargo test --locked --package balsa-raft-core --features serde --test it serde -- --include-ignored
 	PROPTEST_CASES=10000 cargo test --locked --test fuzz
-
-# Snapshot a user's own state of 1 GB in RocksDB, and kill a member while it receives that snapshot.
-LARGE_STATE := --locked --package balsa-raft --features rocksdb-example --test large_state
-
-long-large-state: deps
+	cargo test $(TOOLS) --package balsa-compat-types
 	cargo build $(LARGE_STATE) --example rocksdb_store
 	$(WITH_ROCKSDB) cargo test $(LARGE_STATE) $(ONE_AT_A_TIME) --ignored
 
@@ -159,6 +160,7 @@ long-upgrade: extended
 
 long-timings: build $(TARGET_DIR)/etcd/benchmark
 	cargo test $(FULL) --bench timings $(ONE_AT_A_TIME)
+	go=$$(scripts/go "$(abspath $(TARGET_DIR))/etcd"); CGO_ENABLED=0 "$$go" test -C tests/bench/kubebench -mod=readonly .
 
 # Catch the planted bugs, simulate SEEDS (200) clusters from FIRST_SEED (1), and model-check small
 # ones.
@@ -183,7 +185,7 @@ sim-nodes:
 		nodes run --first-seed $(FIRST_SEED) --seeds $(NODE_SEEDS) --keep-going
 
 # Count the instructions of a put and of a get; fail if they have grown by over 10 %.
-instructions: announce $(TARGET_DIR)/etcd/benchmark
+instructions: $(TARGET_DIR)/etcd/benchmark
 	@scripts/deps instructions
 	cargo build $(FULL) --example instructions
 	cargo build $(FULL)
@@ -237,9 +239,6 @@ long-console: build simulator
 	@scripts/deps firefox
 	CONSOLE_LONG=1 CONSOLE_KEYS=2000000 BALSA_SIM="$(abspath $(SIM))" \
 		BALSA_BINARIES="$(abspath $(TARGET_DIR))/release" npm --prefix console test -- --workers=1
-
-long-kubebench: $(TARGET_DIR)/etcd/etcd
-	go=$$(scripts/go "$(abspath $(<D))"); CGO_ENABLED=0 "$$go" test -C tests/bench/kubebench -mod=readonly .
 
 long-packages:
 	scripts/check-packages

@@ -23,7 +23,7 @@ jobs:
       matrix:
         # `sim`, `compat` and `fuzz` are jobs below. The workflow `ci` covers `platforms`, and
         # `release` covers `packages` and `dist`. `arm64`, `faults`, `move` and `deploy` are run by hand.
-        part: [lints, release, types, libraries, nodes, upgrade, timings, instructions, console, kubebench]
+        part: [lints, release, libraries, nodes, upgrade, timings, instructions, console]
     runs-on: ubuntu-24.04
     timeout-minutes: 300
     steps:

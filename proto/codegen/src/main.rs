@@ -1,7 +1,7 @@
 //! Compiles the `.proto` files of `balsa-proto`, without `protoc`.
 //!
 //! The output is committed, so that neither a first build nor a user of the crate has to compile a
-//! protobuf compiler. `make proto` updates it, and `make proto-check` fails if it is out of date.
+//! protobuf compiler. `make proto` updates it, and the long check `lints` fails if it is stale.
 
 use std::error::Error;
 use std::path::{Path, PathBuf};

@@ -61,7 +61,7 @@ pub async fn until<O: Outcome>(what: &str, check: impl AsyncFnMut() -> O) -> O::
 }
 
 /// Like `until`, for a test without a runtime. It cannot interrupt a check that hangs, so that is
-/// left to `scripts/watchdog`.
+/// left to the timeout of cargo-nextest.
 ///
 /// # Panics
 ///

@@ -6,4 +6,3 @@ mod dependencies;
 mod documents;
 mod outside;
 mod packages;
-mod watchdog;
