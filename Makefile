@@ -99,8 +99,7 @@ console:
 	@scripts/console bundle viewer
 
 # Generate docs/flags.md and docs/metrics.md again; needs Python.
-references:
-	$(BUILD_QUICK)
+references: quick
 	scripts/references $(TARGET_DIR)/debug
 
 # Take the screenshots of the documents again.

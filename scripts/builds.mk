@@ -17,7 +17,9 @@ BUILD_QUICK := cargo build --locked --bin balsa --bin kvctl
 # simulated in the quick build instead, which has compiled their dependencies already.
 SIMULATOR := --locked --release --package balsa-sim --no-default-features --features planted-bugs
 # The only other configuration that .ci/run builds. It shares its dependencies with the quick build.
-EXTENDED := --locked --features balsa-node/rocksdb,balsa-node/jemalloc,balsa-raft/rocksdb-example,balsa-sim/planted-bugs
+# It optimizes the transport, in which the tests with real processes spend the most time.
+EXTENDED := --locked --config profile.dev.package.balsa-raft-net.opt-level=1 \
+	--features balsa-node/rocksdb,balsa-node/jemalloc,balsa-raft/rocksdb-example,balsa-sim/planted-bugs
 # All code, for clippy and rustdoc.
 EVERYTHING := $(EXTENDED),balsa-node/production,balsa-cli/production,balsa-raft-core/serde
 
@@ -27,7 +29,7 @@ EXTRAS := balsa-examples balsa-bench
 # two variables, each test would run cargo to find the programs.
 PROGRAMS = $(foreach name,balsa kvctl,CARGO_BIN_EXE_$(name)="$(abspath $(TARGET_DIR))/debug/$(name)")
 NEXTEST = $(PROGRAMS) cargo nextest run --locked
-CARGO_TEST = $(PROGRAMS) RUST_TEST_THREADS=$${RUST_TEST_THREADS:-10} cargo test --locked --no-fail-fast --quiet
+CARGO_TEST = $(PROGRAMS) RUST_TEST_THREADS=$${RUST_TEST_THREADS:-8} cargo test --locked --no-fail-fast --quiet
 RUN_TESTS = env -u PROCESS_TESTS_ON $(if $(shell command -v cargo-nextest),$(NEXTEST),$(CARGO_TEST))
 
 # A first build is faster this way. Cargo by itself builds incrementally, and so does
@@ -63,7 +65,10 @@ ifneq ($(shell command -v ccache),)
 export CXX := ccache g++
 endif
 
-.PHONY: simulator viewer
+.PHONY: quick simulator viewer
+
+quick:
+	$(BUILD_QUICK)
 
 # The viewer that the simulator puts into its pages. The simulations run without it.
 viewer:

@@ -43,10 +43,9 @@ test-extended: extended
 		-E '(not binary(stores) | test(rocksdb)) - test(mutations::)'
 
 # Test the web console in Chromium against the quick build.
-test-console: $(SIM_BUILD)
+test-console: $(SIM_BUILD) quick
 	@scripts/deps console
 	@scripts/console bundle viewer
-	$(BUILD_QUICK)
 	BALSA_SIM="$(abspath $(SIM))" BALSA_BINARIES="$(abspath $(TARGET_DIR))/debug" npm --prefix console test
 
 # Build the site, check the generated references, and run the commands of the tutorials.
@@ -74,8 +73,7 @@ test-docs: docs
 
 # Run the tests whose outcome depends on RocksDB or etcd.
 test-full: export PROCESS_TESTS_ON := $(EXTENDED_DIR)/balsa
-test-full: extended $(TARGET_DIR)/etcd/etcd
-	$(BUILD_QUICK)
+test-full: extended quick $(TARGET_DIR)/etcd/etcd
 	$(NEXTEST) --test etcd --test storage --test etcdctl --test process -E 'not binary(process) | test(/($(ON_ROCKSDB))::/)'
 	$(NEXTEST) --test process --run-ignored only live_copies::
 	PROCESS_TESTS_FLAGS=--log-store=rocksdb $(NEXTEST) --test process crashes:: durability::

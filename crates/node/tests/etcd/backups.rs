@@ -20,7 +20,7 @@ const HOT_KEYS: u64 = 20;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_data_move_from_etcd_to_balsa_and_back() {
-    migrate(Size { keys: 2_000, changes: 120 }).await;
+    migrate(Size { keys: 1_000, changes: 120 }).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

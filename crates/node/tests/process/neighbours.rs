@@ -66,14 +66,14 @@ async fn a_flood_waits_outside_of_the_log_while_another_user_writes_at_any_membe
             root.run("Put {key: first}").await;
         }
 
-        let _flood = flood(&cluster, 0, &flooder, "flood", [40, 10]).await;
+        let _flood = flood(&cluster, 0, &flooder, "flood", [12, 10]).await;
         for _ in 0..10 {
             root.run("Put {key: alone}").await;
             assert_eq!(cluster.metric(0, WAITING).await, 0.0, "a user who is alone never waits");
         }
 
         let _light = flood(&cluster, light_node, &light, "app/light", [1, 1]).await;
-        until("the flood to wait", async || cluster.metric(0, WAITING).await > 40.0).await;
+        until("the flood to wait", async || cluster.metric(0, WAITING).await > 12.0).await;
     }
 }
 

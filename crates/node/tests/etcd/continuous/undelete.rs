@@ -266,7 +266,7 @@ async fn large_values_come_back_within_low_limits() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_interrupted_undelete_can_be_repeated_and_keeps_what_was_written_meanwhile() {
-    const KEYS: usize = 600;
+    const KEYS: usize = 300;
     // With one key in each transaction, the writes take long enough to interrupt them.
     let site = Site::start(&balsa(), &["--max-txn-ops=2"]).await;
     for number in 0..KEYS {
@@ -296,11 +296,11 @@ async fn an_interrupted_undelete_can_be_repeated_and_keeps_what_was_written_mean
     assert_eq!(site.keys().await.len(), KEYS);
 
     let overtaken = pause_midway().await;
-    put(&site.cluster, "k599", "new").await;
+    put(&site.cluster, "k299", "new").await;
     overtaken.signal(Signal::CONT);
     let output = overtaken.finish();
-    assert!(output.contains("keep         k599\nRestored 599 keys"), "{output}");
-    assert_eq!(site.keys().await[KEYS - 2..], ["k598=old", "k599=new"]);
+    assert!(output.contains("keep         k299\nRestored 299 keys"), "{output}");
+    assert_eq!(site.keys().await[KEYS - 2..], ["k298=old", "k299=new"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

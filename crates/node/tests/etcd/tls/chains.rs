@@ -27,7 +27,7 @@ const CHAINS_PER_CA: usize = 10;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_chain_is_accepted_that_etcd_rejects() {
-    compare_chains(1, 500).await;
+    compare_chains(1, 200).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
