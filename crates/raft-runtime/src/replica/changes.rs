@@ -102,7 +102,7 @@ impl<R: Send + 'static> ReplicaHandle<R> {
     ///
     /// # Errors
     ///
-    /// If too many names would be barred. No name is added then.
+    /// If too many names would be barred. None is barred then, but the others are admitted.
     pub fn bar_joins(&self, barred: &[String], admitted: &[String]) -> Result<(), String> {
         let now = Instant::now();
         let mut names = lock(&self.admission.barred);
@@ -113,7 +113,9 @@ impl<R: Send + 'static> ReplicaHandle<R> {
 
         let added = barred.iter().filter(|name| !names.contains_key(*name)).count();
         if names.len() + added > MAX_BARRED {
-            return Err(format!("at most {MAX_BARRED} names can be barred at a time"));
+            return Err(format!(
+                "at most {MAX_BARRED} names can be barred; bars end in ten minutes"
+            ));
         }
         names.extend(barred.iter().map(|name| (name.clone(), now + BAR_TIME)));
         Ok(())
