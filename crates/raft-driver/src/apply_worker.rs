@@ -14,7 +14,6 @@
 //! depend on its state. This worker then drops all entries until a snapshot replaces the state.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::sync::Arc;
 
 use balsa_raft_core::{
@@ -536,15 +535,6 @@ impl<S: RawStateMachine + ?Sized> ApplyWorker<S> {
         self.fail_replaced(covered, is_new_term, out);
         self.applied = covered;
         self.serve_reads(out);
-    }
-}
-
-impl<S: RawStateMachine + ?Sized> fmt::Debug for ApplyWorker<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ApplyWorker")
-            .field("applied", &self.applied)
-            .field("failed", &self.failed)
-            .finish_non_exhaustive()
     }
 }
 

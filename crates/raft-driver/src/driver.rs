@@ -1,7 +1,5 @@
 //! A single-threaded driver that owns all workers and their inboxes.
 
-use std::fmt;
-
 use balsa_raft_core::{Index, Status, Term, Time, WriteOp};
 use balsa_raft_net::TransportEvent;
 use balsa_raft_storage::RawStateMachine;
@@ -252,14 +250,5 @@ impl<S: RawStateMachine> Driver<S> {
             self.workers.get_mut(worker).abandon(&mut self.inboxes, &mut self.output);
         }
         self.output.route(&mut Inboxes::default());
-    }
-}
-
-impl<S: RawStateMachine> fmt::Debug for Driver<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Driver")
-            .field("workers", &self.workers)
-            .field("has_ended", &self.has_ended)
-            .finish_non_exhaustive()
     }
 }

@@ -6,7 +6,6 @@
 //! tasks. This node's own snapshots are written by the [snapshot worker](crate::snapshot_worker).
 
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -276,15 +275,6 @@ impl FetchWorker {
         if let Err(error) = self.snapshots.discard(from, id) {
             out.outgoing.notices.push(Notice::Failed { what: "discard a snapshot", error });
         }
-    }
-}
-
-impl fmt::Debug for FetchWorker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("FetchWorker")
-            .field("sending_to", &self.sending.keys())
-            .field("failed", &self.failed)
-            .finish_non_exhaustive()
     }
 }
 

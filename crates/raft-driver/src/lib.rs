@@ -106,6 +106,7 @@
 //! | [`request`] | client requests, their responses, and admission control |
 //! | [`recovery`] | crash recovery at startup |
 
+#![expect(missing_debug_implementations, reason = "the workers are internal, and never printed")]
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 pub mod apply_worker;

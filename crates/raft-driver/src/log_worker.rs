@@ -18,7 +18,6 @@
 //! asks the apply worker to flush the state. The apply worker responds with a new purge bound: the
 //! index up to which entries may be deleted from the log.
 
-use std::fmt;
 use std::sync::Arc;
 
 use balsa_raft_core::{
@@ -310,17 +309,5 @@ impl LogWorker {
             bound.durable,
             bound.snapshot
         );
-    }
-}
-
-impl fmt::Debug for LogWorker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("LogWorker")
-            .field("last", &self.last)
-            .field("purge_bound", &self.purge_bound)
-            .field("unflushed_bytes", &self.unflushed_bytes)
-            .field("has_failed", &self.has_failed)
-            .field("is_suspended", &self.is_suspended)
-            .finish_non_exhaustive()
     }
 }

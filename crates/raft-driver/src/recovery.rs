@@ -16,7 +16,6 @@
 //! acknowledged entries that it no longer has. If only the state or a snapshot is lost, the log is
 //! intact. The caller may then declare a [`Loss`], and start the node in order to repair it.
 
-use std::fmt;
 use std::sync::Arc;
 
 use balsa_raft_core::{Index, LogId, LogSummary, PersistentState, RestoreError, SnapshotMeta};
@@ -35,12 +34,6 @@ pub struct Stores<S: ?Sized> {
     pub machine: Box<S>,
     /// Snapshots.
     pub snapshots: Arc<dyn SnapshotStore>,
-}
-
-impl<S: ?Sized> fmt::Debug for Stores<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Stores").finish_non_exhaustive()
-    }
 }
 
 /// Which part of a node's data is damaged. The node can still start without that part.

@@ -3,7 +3,6 @@
 //! Writing a snapshot may take minutes. It has a worker of its own, so that the fetch worker can
 //! keep sending old entries and the previous snapshot to peers.
 
-use std::fmt;
 use std::sync::Arc;
 
 use balsa_raft_core::{Event, SnapshotMeta};
@@ -55,11 +54,5 @@ impl SnapshotWorker {
         }
         sink.finish(meta.clone())?;
         Ok(Some(meta))
-    }
-}
-
-impl fmt::Debug for SnapshotWorker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SnapshotWorker").finish_non_exhaustive()
     }
 }

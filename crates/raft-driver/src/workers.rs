@@ -1,7 +1,5 @@
 //! Opens the five workers of a node, and gives them a common interface.
 
-use std::fmt;
-
 use balsa_raft_core::{LogId, Raft, Status, Term, Time};
 use balsa_raft_storage::RawStateMachine;
 
@@ -115,18 +113,6 @@ impl<S: RawStateMachine + ?Sized> Workers<S> {
             Worker::Fetch => &mut self.fetch,
             Worker::Snapshot => &mut self.snapshot,
         }
-    }
-}
-
-impl<S: RawStateMachine + ?Sized> fmt::Debug for Workers<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Workers")
-            .field("raft", &self.raft)
-            .field("log", &self.log)
-            .field("apply", &self.apply)
-            .field("fetch", &self.fetch)
-            .field("snapshot", &self.snapshot)
-            .finish()
     }
 }
 

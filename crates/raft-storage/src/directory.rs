@@ -53,17 +53,8 @@ impl DirectoryId {
     /// [`StorageError::Rejected`] if the format is unsupported, [`StorageError::Corrupt`] if the
     /// identity is corrupt.
     pub fn read(files: &dyn Files) -> Result<Option<DirectoryId>, StorageError> {
-        let name = files.describe(IDENTITY);
-        let file = match files.open(IDENTITY) {
-            Ok(file) => file,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(StorageError::io("open", name, error)),
-        };
-        let failed = |error| StorageError::io("read", name.clone(), error);
-        let length = file.length().map_err(failed)?;
-        let mut bytes = vec![0; usize::try_from(length.min(4_096)).unwrap_or(0)];
-        file.read_at(0, &mut bytes).map_err(failed)?;
-        decode(&bytes, files.describe(""), name).map(Some)
+        let Some(bytes) = read_small_file(files, IDENTITY)? else { return Ok(None) };
+        decode(&bytes, files.describe(""), files.describe(IDENTITY)).map(Some)
     }
 
     /// Checks that the identity file of an open directory still exists and is intact.
@@ -131,6 +122,21 @@ pub fn replace_file(
     file.sync().map_err(failed)?;
     files.rename(temporary, name).map_err(failed)?;
     files.sync_dir("").map_err(failed)
+}
+
+/// Reads up to 4 KiB from the start of a file. Returns `None` if the file does not exist.
+pub(crate) fn read_small_file(
+    files: &dyn Files,
+    name: &str,
+) -> Result<Option<Vec<u8>>, StorageError> {
+    let failed = |error| StorageError::io("read", files.describe(name), error);
+    let file = match files.open(name) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        opened => opened.map_err(failed)?,
+    };
+    let mut bytes = vec![0; file.length().map_err(failed)?.min(4_096) as usize];
+    file.read_at(0, &mut bytes).map_err(failed)?;
+    Ok(Some(bytes))
 }
 
 /// Locks the directory.

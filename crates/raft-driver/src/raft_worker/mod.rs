@@ -26,7 +26,6 @@ mod pending;
 mod storage_ids;
 
 use std::collections::VecDeque;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -622,16 +621,6 @@ impl RaftWorker {
 
         self.requests.remove_deadline(client.ticket);
         out.outgoing.responses.push(client.respond(result));
-    }
-}
-
-impl fmt::Debug for RaftWorker {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RaftWorker")
-            .field("raft", &self.raft)
-            .field("applied", &self.applied)
-            .field("is_stopping", &self.is_stopping)
-            .finish_non_exhaustive()
     }
 }
 

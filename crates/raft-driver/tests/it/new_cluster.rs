@@ -74,7 +74,8 @@ fn a_second_start_with_the_setting_appends_nothing() {
 #[test]
 fn a_node_without_a_membership_cannot_become_a_cluster() {
     let disks = Disks::new(1, SnapshotMeta::default());
-    let rejected = open(&disks, true).expect_err("a node that has not joined is rejected");
+    let rejected =
+        open(&disks, true).map(drop).expect_err("a node that has not joined is rejected");
     assert!(matches!(rejected, OpenError::NotAMember(OWN)), "{rejected}");
     open(&disks, false).expect("open without the setting");
 }

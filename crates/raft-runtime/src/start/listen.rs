@@ -1,6 +1,5 @@
 //! The last step of a start: opens the peer port, and spawns the tasks that need it.
 
-use std::fmt;
 use std::sync::Arc;
 
 use balsa_raft_core::Random;
@@ -105,14 +104,5 @@ impl<R: Send + 'static> StartedNode<R> {
             }
             Err(error) => Err(node.abandon(error).await),
         }
-    }
-}
-
-impl<R> fmt::Debug for StartedNode<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StartedNode")
-            .field("node", &self.node)
-            .field("report", &self.report)
-            .finish_non_exhaustive()
     }
 }

@@ -12,6 +12,8 @@
 //!
 //! The module [`decision`] decides what the first step does with a given directory and settings.
 
+#![expect(missing_debug_implementations, reason = "the steps are internal, and never printed")]
+
 mod address;
 mod checks;
 mod decision;
@@ -28,7 +30,6 @@ mod run;
 mod sole_voter;
 mod state;
 
-use std::fmt;
 use std::sync::{Arc, Weak};
 
 use balsa_raft_core::{Index, LogId, SnapshotMeta, StopReason};
@@ -202,11 +203,5 @@ impl OpenedNode {
             damage: self.damage,
             replacement: self.replacement,
         })
-    }
-}
-
-impl fmt::Debug for OpenedNode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("OpenedNode").field("identity", &self.identity).finish_non_exhaustive()
     }
 }

@@ -1,7 +1,6 @@
 //! The third step of a start: starts the workers and the monitors, and dials the peers.
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::{Arc, Mutex};
 
 use balsa_raft_core::{Index, NodeId};
@@ -69,12 +68,6 @@ impl StateAccess {
     /// The access to a state that has no estimate of its space, and no files to scrub.
     pub fn new(records: Arc<dyn MemberRecords>) -> StateAccess {
         StateAccess { records, space_needs: None, files: Box::new(|| Ok(Vec::new())) }
-    }
-}
-
-impl fmt::Debug for StateAccess {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("StateAccess").finish_non_exhaustive()
     }
 }
 
@@ -204,12 +197,6 @@ impl<R: Send + 'static> RecoveredNode<R> {
         spawn_identity_checks(&node.handle, &settings, &record, force);
         spawn_monitors(&node, &settings, scrub, self.replacement);
         Ok(StartedNode { node, report, settings, port, owner, join_task: self.join_task, record })
-    }
-}
-
-impl<R> fmt::Debug for RecoveredNode<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RecoveredNode").field("identity", &self.identity).finish_non_exhaustive()
     }
 }
 

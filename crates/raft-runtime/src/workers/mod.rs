@@ -13,13 +13,14 @@
 //! A [`WorkerSet`] ends when it is stopped, when the protocol requires it, or when a worker fails.
 //! [`WorkerSet::wait`] returns the reason. In every case, all pending calls get a response.
 
+#![expect(missing_debug_implementations, reason = "the workers are internal, and never printed")]
+
 mod context;
 mod group_commit;
 mod observer;
 mod traces;
 
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -53,14 +54,6 @@ pub type Guard = Arc<dyn Send + Sync>;
 pub struct WorkerSet<R> {
     context: Arc<WorkerContext<R>>,
     outcome: watch::Receiver<Option<Result<(), NodeError>>>,
-}
-
-impl<R> fmt::Debug for WorkerSet<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WorkerSet")
-            .field("outcome", &*self.outcome.borrow())
-            .finish_non_exhaustive()
-    }
 }
 
 impl<R: Send + 'static> WorkerSet<R> {
@@ -177,14 +170,6 @@ impl<R> Drop for WorkerSet<R> {
 /// caller's thread. Dropping a call does not cancel it: its write may still be applied.
 pub struct WorkerHandle<R> {
     context: Arc<WorkerContext<R>>,
-}
-
-impl<R> fmt::Debug for WorkerHandle<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("WorkerHandle")
-            .field("leadership", &*self.context.leadership.borrow())
-            .finish_non_exhaustive()
-    }
 }
 
 impl<R> Clone for WorkerHandle<R> {

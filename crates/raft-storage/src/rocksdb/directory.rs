@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::error::StorageError;
 use crate::files::bad_sectors::find_bad_sector;
+use crate::files::{Files as _, OsFiles};
 
 /// A directory that can be removed automatically when this value is dropped.
 pub(super) struct Directory {
@@ -56,18 +57,7 @@ impl Drop for Directory {
 
 /// Lists the names in a directory, sorted.
 pub(super) fn list(directory: &Path) -> Result<Vec<String>, StorageError> {
-    let read = || -> io::Result<Vec<String>> {
-        let mut names = Vec::new();
-        for entry in fs::read_dir(directory)? {
-            let name = entry?.file_name().into_string();
-            names.push(name.map_err(|name| {
-                io::Error::new(ErrorKind::InvalidData, format!("the name {name:?} is not UTF-8"))
-            })?);
-        }
-        names.sort();
-        Ok(names)
-    };
-    read().map_err(|error| failed("list", directory, error))
+    OsFiles::at(directory).list("").map_err(|error| failed("list", directory, error))
 }
 
 /// Moves a file to another directory. If the destination is on another file system, the file is

@@ -13,13 +13,12 @@
 //! The file is replaced atomically by a rename, so a crash leaves either the old or the new
 //! contents.
 
-use std::io::ErrorKind;
 use std::path::Path;
 
 use bytes::BufMut;
 
 use super::database;
-use crate::directory::replace_file;
+use crate::directory::{read_small_file, replace_file};
 use crate::encoding::Reader;
 use crate::error::StorageError;
 use crate::files::Files;
@@ -44,15 +43,7 @@ pub(super) struct Pointer {
 impl Pointer {
     /// Reads the file. Returns `None` if it does not exist.
     pub(super) fn read(files: &dyn Files) -> Result<Option<Pointer>, StorageError> {
-        let failed = |error| StorageError::io("read", files.describe(POINTER), error);
-        let file = match files.open(POINTER) {
-            Ok(file) => file,
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(failed(error)),
-        };
-        let length = file.length().map_err(failed)?;
-        let mut bytes = vec![0; length.min(LENGTH as u64 + 1) as usize];
-        file.read_at(0, &mut bytes).map_err(failed)?;
+        let Some(bytes) = read_small_file(files, POINTER)? else { return Ok(None) };
         let corrupt = |what| database::corrupt(Path::new(&files.describe(POINTER)), what);
         decode(&bytes).map(Some).map_err(corrupt)
     }

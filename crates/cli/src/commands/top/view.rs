@@ -106,47 +106,23 @@ struct Column {
     cell: fn(&StatusView) -> String,
 }
 
+const fn column(title: &'static str, width: u16, cell: fn(&StatusView) -> String) -> Column {
+    Column { title, width, cell }
+}
+
 const COLUMNS: [Column; 12] = [
-    Column { title: "ROLE", width: 9, cell: |status| role_name(status.role).to_owned() },
-    Column { title: "LAG", width: 6, cell: |status| or_dash(status.lag, |lag| number(lag as f64)) },
-    Column {
-        title: "WRITES/s",
-        width: 8,
-        cell: |status| recent(status, |activity| number(activity.writes)),
-    },
-    Column {
-        title: "READS/s",
-        width: 7,
-        cell: |status| recent(status, |activity| number(activity.reads)),
-    },
-    Column {
-        title: "WRITE p50/p99",
-        width: 13,
-        cell: |status| recent(status, |activity| times(activity.write_time)),
-    },
-    Column {
-        title: "READ p50/p99",
-        width: 13,
-        cell: |status| recent(status, |activity| times(activity.read_time)),
-    },
-    Column {
-        title: "SYNC p50/p99",
-        width: 13,
-        cell: |status| recent(status, |activity| times(activity.sync_time)),
-    },
-    Column { title: "STATE", width: 7, cell: |status| format_size(status.state_bytes) },
-    Column { title: "KEYS", width: 6, cell: |status| number(status.keys as f64) },
-    Column {
-        title: "IN/s",
-        width: 7,
-        cell: |status| recent(status, |activity| size(activity.received_bytes)),
-    },
-    Column {
-        title: "OUT/s",
-        width: 7,
-        cell: |status| recent(status, |activity| size(activity.sent_bytes)),
-    },
-    Column { title: "TERM", width: 5, cell: |status| status.term.to_string() },
+    column("ROLE", 9, |status| role_name(status.role).to_owned()),
+    column("LAG", 6, |status| or_dash(status.lag, |lag| number(lag as f64))),
+    column("WRITES/s", 8, |status| recent(status, |activity| number(activity.writes))),
+    column("READS/s", 7, |status| recent(status, |activity| number(activity.reads))),
+    column("WRITE p50/p99", 13, |status| recent(status, |activity| times(activity.write_time))),
+    column("READ p50/p99", 13, |status| recent(status, |activity| times(activity.read_time))),
+    column("SYNC p50/p99", 13, |status| recent(status, |activity| times(activity.sync_time))),
+    column("STATE", 7, |status| format_size(status.state_bytes)),
+    column("KEYS", 6, |status| number(status.keys as f64)),
+    column("IN/s", 7, |status| recent(status, |activity| size(activity.received_bytes))),
+    column("OUT/s", 7, |status| recent(status, |activity| size(activity.sent_bytes))),
+    column("TERM", 5, |status| status.term.to_string()),
 ];
 
 /// The width of the member name column.
