@@ -3,7 +3,7 @@
 # There are three tiers of tests (docs/testing.md):
 #
 #   make test        needs only Rust and a C compiler
-#   .ci/run          what every change must pass; it calls the targets in tests/ci.mk
+#   .ci/run          what every change must pass; most of its steps are in tests/ci.mk
 #   make test-long   everything else; it calls the targets in tests/long.mk
 
 # Not .SHELLFLAGS, which the make of macOS ignores.

@@ -40,7 +40,7 @@ extended: deps viewer
 # with planted bugs. The simulations that catch planted bugs need the optimized build of `make sim`.
 test-extended: extended
 	$(WITH_ROCKSDB) cargo nextest run $(EXTENDED) --test stores --test large_state --test embedded --test planted \
-		-E '(not binary(stores) | test(rocksdb)) - test(mutations::)'
+		-E '(not binary(stores) | test(rocksdb) | test(lost_files::)) - test(mutations::)'
 
 # Test the web console in Chromium against the quick build.
 test-console: $(SIM_BUILD) quick

@@ -93,6 +93,7 @@ bench-neighbours: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark)
 # Compare the Raft engine with openraft and d-engine; ARGS="--modes memory" passes flags.
 bench-engines:
 	@scripts/deps engines
+	$(WITH_ROCKSDB) cargo test $(TOOLS) --release --package balsa-engines
 	$(WITH_ROCKSDB) cargo run $(TOOLS) --release --package balsa-engines -- --rounds $(ROUNDS) $(ARGS)
 
 faults: build $(addprefix $(TARGET_DIR)/etcd/,etcd kubebench) ## Compare Balsa with etcd on faulty disks and networks, as root, and update docs/faults.md; ROWS=mtu-leader runs one row
