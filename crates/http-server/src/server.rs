@@ -4,15 +4,17 @@
 //! request. Timeouts keep a slow, silent or disconnected client from holding resources forever. The
 //! [`ConnectionTable`] evicts idle connections when new connections need room.
 
+#![expect(missing_debug_implementations, reason = "internal, and never printed")]
+
 use std::convert::Infallible;
 use std::future::pending;
+use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use std::{fmt, io};
 
 use axum::BoxError;
 use axum::body::Body;
@@ -154,14 +156,6 @@ pub struct ConnectionHandler<S> {
     /// Cancelling this token starts a graceful shutdown: open requests are completed, but no new
     /// requests are accepted.
     pub stop: CancellationToken,
-}
-
-impl<S> fmt::Debug for ConnectionHandler<S> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConnectionHandler")
-            .field("settings", &self.settings)
-            .finish_non_exhaustive()
-    }
 }
 
 /// Passes the requests of one connection to the service.

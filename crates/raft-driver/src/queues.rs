@@ -12,7 +12,6 @@
 //! from the shared set to its private one ([`Inboxes::take_input`]).
 
 use std::collections::VecDeque;
-use std::fmt;
 
 use balsa_raft_core::{
     Entry, Event, IgnoreReason, Index, LogId, Membership, NodeId, Rejection, RoleName, Round,
@@ -171,13 +170,14 @@ pub enum ApplyItem {
 }
 
 /// The input of the fetch worker.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct FetchInbox {
     /// The fetch worker's tasks, in order.
     pub items: VecDeque<FetchItem>,
 }
 
 /// A task of the fetch worker.
+#[derive(Debug)]
 pub enum FetchItem {
     /// Read entries; see [`balsa_raft_core::Effect::Fetch`].
     Read {
@@ -226,27 +226,8 @@ pub enum FetchItem {
     },
 }
 
-impl fmt::Debug for FetchItem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            FetchItem::Read { id, first, last, .. } => write!(f, "Read {id} {first}..={last}"),
-            FetchItem::SendSnapshot { to, id, .. } => write!(f, "SendSnapshot to={to} id={id}"),
-            FetchItem::AbortIfOutdated(to) => write!(f, "AbortIfOutdated to={to}"),
-            FetchItem::Header(from, header) => write!(f, "Header from={from} id={}", header.id),
-            FetchItem::Chunk(from, chunk) => {
-                write!(f, "Chunk from={from} id={} #{}", chunk.id, chunk.number)
-            }
-            FetchItem::Progress(from, progress) => {
-                write!(f, "Progress from={from} id={} chunks={}", progress.id, progress.chunks)
-            }
-            FetchItem::PeerLost(peer) => write!(f, "PeerLost {peer}"),
-            FetchItem::Discard { from, id } => write!(f, "Discard from={from} id={id}"),
-        }
-    }
-}
-
 /// The input of the snapshot worker.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct SnapshotInbox {
     /// The snapshots to write, in order.
     pub prepared: VecDeque<PreparedSnapshot>,
@@ -255,14 +236,8 @@ pub struct SnapshotInbox {
 /// A snapshot of this node's state that is to be written.
 pub struct PreparedSnapshot(pub Box<dyn SnapshotJob>);
 
-impl fmt::Debug for PreparedSnapshot {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("PreparedSnapshot")
-    }
-}
-
 /// The inboxes of all workers.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub struct Inboxes {
     /// The Raft worker's inbox.
     pub raft: RaftInbox,
@@ -307,7 +282,6 @@ fn append<T>(to: &mut VecDeque<T>, from: &mut VecDeque<T>) {
 
 /// The output of a worker's run. [`Output::route`] moves everything except `outgoing` to the
 /// inboxes of the other workers.
-#[derive(Debug)]
 pub struct Output<R> {
     /// Routed to [`RaftInbox::responded`].
     pub responded: Vec<Ticket>,

@@ -18,6 +18,8 @@
 //! | was rebuilt from the archive, and has left its claim there | begins a generation without a gap, and takes a snapshot |
 //! | has another history | halts, until the old one is back or the operator accepts the new one |
 
+#![expect(missing_debug_implementations, reason = "internal, and never printed")]
+
 mod decision;
 mod polls;
 mod session;
@@ -117,12 +119,6 @@ pub struct Recorder<'a> {
     /// Wakes the task that prunes the archive. It is notified when snapshots or segments may have
     /// expired, or when the archive may be full.
     prune_due: Notify,
-}
-
-impl std::fmt::Debug for Recorder<'_> {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Recorder").field("status", &self.status()).finish_non_exhaustive()
-    }
 }
 
 impl<'a> Recorder<'a> {

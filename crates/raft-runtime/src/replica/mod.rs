@@ -11,6 +11,8 @@
 //!
 //! The monitors do not depend on the handle.
 
+#![expect(missing_debug_implementations, reason = "internal, and never printed")]
+
 mod changes;
 mod handle;
 mod observer;
@@ -18,7 +20,6 @@ mod read_replicas;
 mod readiness;
 mod versions;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -49,12 +50,6 @@ pub struct Replica<R> {
     pub handle: Arc<ReplicaHandle<R>>,
     /// The threads of the transport and of background tasks.
     pub runtime: NodeRuntime,
-}
-
-impl<R> fmt::Debug for Replica<R> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Replica").field("handle", &self.handle).finish_non_exhaustive()
-    }
 }
 
 impl<R: Send + 'static> Replica<R> {
