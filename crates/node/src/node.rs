@@ -28,7 +28,8 @@ use balsa_raft_runtime::NodeError;
 /// [`Error::Stopped`](crate::Error::Stopped). Only an unfinished [`Backup`](crate::backup::Backup)
 /// keeps a state in RocksDB open, so drop that first.
 ///
-/// A dropped node closes its files in the background. Before the process exits, call [`Node::stop`].
+/// A dropped node closes its files in the background. The thread that has dropped it waits for that
+/// when it ends, for at most ten seconds, so `main` may return at once.
 pub struct Node(pub(crate) KvService);
 
 impl fmt::Debug for Node {

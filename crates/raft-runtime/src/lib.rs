@@ -26,6 +26,7 @@
 #![cfg_attr(not(test), warn(clippy::disallowed_methods, clippy::disallowed_types))]
 
 mod builder;
+mod closing;
 pub mod config;
 mod damage;
 pub mod directory;

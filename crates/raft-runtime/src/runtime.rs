@@ -1,8 +1,8 @@
 //! The tokio runtimes of a node.
 
+#![expect(missing_debug_implementations, reason = "internal, and never printed")]
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "part of the environment")]
 
-use std::fmt;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::thread;
@@ -13,6 +13,7 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+use crate::closing::wait_at_exit;
 use crate::directory::DataDir;
 use crate::environment::{BoxFuture, Environment, Executor, STACK_BYTES, TaskGroup};
 use crate::error::StartError;
@@ -115,12 +116,6 @@ pub struct NodeRuntime {
     owned: Owned,
 }
 
-impl fmt::Debug for NodeRuntime {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeRuntime").finish_non_exhaustive()
-    }
-}
-
 enum Owned {
     Threads(Threads),
     Tasks(CancelOnDrop),
@@ -136,6 +131,8 @@ struct Threads {
     last_steps: Mutex<Vec<BoxFuture<()>>>,
     /// Cancelled after the last step.
     released: CancellationToken,
+    /// Whether a caller waits for the last step, and decides for how long.
+    is_awaited: bool,
 }
 
 impl Drop for Threads {
@@ -166,8 +163,10 @@ impl Drop for Threads {
 
         // The last step may close a database.
         let thread = thread::Builder::new().name("balsa-retire".to_owned()).stack_size(STACK_BYTES);
-        if let Err(error) = thread.spawn(finish) {
-            tracing::warn!(%error, "cannot spawn a thread to wait for the runtime");
+        match thread.spawn(finish) {
+            Ok(_) if self.is_awaited => {}
+            Ok(closing) => wait_at_exit(closing),
+            Err(error) => tracing::warn!(%error, "cannot spawn a thread to wait for the runtime"),
         }
     }
 }
@@ -231,6 +230,7 @@ impl NodeRuntime {
             data_dir: data_dir.clone(),
             last_steps: Mutex::default(),
             released: CancellationToken::new(),
+            is_awaited: false,
         };
         Ok(NodeRuntime { net, read_threads, owned: Owned::Threads(threads) })
     }
@@ -278,7 +278,8 @@ impl NodeRuntime {
     /// Cancels all tasks and waits for the threads.
     pub async fn end(self) {
         match self.owned {
-            Owned::Threads(threads) => {
+            Owned::Threads(mut threads) => {
+                threads.is_awaited = true;
                 let released = threads.released.clone();
                 drop(threads);
                 released.cancelled().await;

@@ -138,6 +138,21 @@ async fn a_directory_is_free_as_soon_as_a_start_has_failed() {
     }
 }
 
+/// A process that exits while RocksDB is closing a database aborts.
+#[test]
+fn a_thread_that_has_dropped_a_node_ends_after_the_files_are_closed() {
+    let directory = TempDir::new().expect("create temp dir");
+    for _ in 0..RUNS {
+        let builder = node_in(directory.path());
+        let start_and_drop = || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            drop(runtime.expect("start a runtime").block_on(builder.start()).expect("start node"));
+        };
+        std::thread::spawn(start_and_drop).join().expect("the thread does not panic");
+        assert_eq!(open_files(directory.path()), Vec::<PathBuf>::new());
+    }
+}
+
 #[tokio::test]
 async fn a_node_that_was_stopped_leaves_no_thread_no_descriptor_and_no_memory() {
     if std::env::var_os(SINGLE_TEST).is_none() {

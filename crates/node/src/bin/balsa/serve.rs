@@ -8,10 +8,10 @@
 //! replica must join again. The program then calls `exec` on itself. That discards all state of the
 //! old node, keeps the process id, and needs no supervisor.
 
+use std::mem::ManuallyDrop;
 use std::ops::ControlFlow;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::pin::pin;
 use std::process::{Command, ExitCode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -244,7 +244,7 @@ async fn start(
     });
     notify_systemd("STATUS=opening the data or joining the cluster; the log has the details");
     let uploads = crate::upload::refuse_unused(config);
-    let mut starting = pin!(builder.launch());
+    let mut starting = Box::pin(builder.launch());
     let node = tokio::select! {
         node = &mut starting => node?,
         why = stop.requested() => {
@@ -404,8 +404,10 @@ async fn stop_after_start(
 
 /// Waits for shutdown to finish, unless it times out or a second signal arrives.
 async fn stop_in_time<T>(shutdown: impl Future<Output = T>, stop: &mut StopRequests) -> Option<T> {
+    // The exit would wait for a node that is dropped.
+    let mut shutdown = ManuallyDrop::new(Box::pin(shutdown));
     tokio::select! {
-        outcome = shutdown => Some(outcome),
+        outcome = shutdown.as_mut() => Some(outcome),
         () = tokio::time::sleep(STOP_TIMEOUT) => {
             tracing::error!("shutdown timed out, perhaps because a disk hangs; exiting");
             None
