@@ -12,6 +12,7 @@
 //! from the shared set to its private one ([`Inboxes::take_input`]).
 
 use std::collections::VecDeque;
+use std::fmt;
 
 use balsa_raft_core::{
     Entry, Event, IgnoreReason, Index, LogId, Membership, NodeId, Rejection, RoleName, Round,
@@ -170,14 +171,13 @@ pub enum ApplyItem {
 }
 
 /// The input of the fetch worker.
-#[derive(Default)]
+#[derive(Debug, Default)]
 pub struct FetchInbox {
     /// The fetch worker's tasks, in order.
     pub items: VecDeque<FetchItem>,
 }
 
 /// A task of the fetch worker.
-#[derive(Debug)]
 pub enum FetchItem {
     /// Read entries; see [`balsa_raft_core::Effect::Fetch`].
     Read {
@@ -224,6 +224,25 @@ pub enum FetchItem {
         /// The transfer.
         id: TransferId,
     },
+}
+
+impl fmt::Debug for FetchItem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            FetchItem::Read { id, first, last, .. } => write!(f, "Read {id} {first}..={last}"),
+            FetchItem::SendSnapshot { to, id, .. } => write!(f, "SendSnapshot to={to} id={id}"),
+            FetchItem::AbortIfOutdated(to) => write!(f, "AbortIfOutdated to={to}"),
+            FetchItem::Header(from, header) => write!(f, "Header from={from} id={}", header.id),
+            FetchItem::Chunk(from, chunk) => {
+                write!(f, "Chunk from={from} id={} #{}", chunk.id, chunk.number)
+            }
+            FetchItem::Progress(from, progress) => {
+                write!(f, "Progress from={from} id={} chunks={}", progress.id, progress.chunks)
+            }
+            FetchItem::PeerLost(peer) => write!(f, "PeerLost {peer}"),
+            FetchItem::Discard { from, id } => write!(f, "Discard from={from} id={id}"),
+        }
+    }
 }
 
 /// The input of the snapshot worker.
