@@ -44,8 +44,9 @@ fn the_server_does_not_ignore_poisoned_locks() {
 
 #[test]
 fn simulated_nodes_share_no_variables() {
-    // These have the guard that keeps a real thread inside its span, and a list that only real nodes use.
-    forbid(&[" static ", "\nstatic "], SIMULATED, &["telemetry/member.rs", "src/runtime.rs"]);
+    // These have the guard that keeps a real thread inside its span, and lists that only real nodes use.
+    let exceptions = ["telemetry/member.rs", "src/runtime.rs", "src/closing.rs"];
+    forbid(&[" static ", "\nstatic "], SIMULATED, &exceptions);
 }
 
 #[test]
