@@ -35,7 +35,7 @@ balsa_raft_core::planted_bugs! {
         /// events it has not received yet.
         ProgressBeforeEvents = "progress-before-events", row 54;
         /// A progress notification goes backwards. A watcher that has read further than the watch
-        /// hub is told the hub's older revision, and resumes from that revision after reconnecting.
+        /// hub receives the hub's older revision, and resumes from that revision after reconnecting.
         ProgressGoesBack = "progress-goes-back", row 55;
         /// Permissions are checked only before a command is proposed.
         ChecksOnlyBeforeProposing = "checks-only-before-proposing", row 56;

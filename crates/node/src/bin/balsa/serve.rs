@@ -404,7 +404,8 @@ async fn stop_after_start(
 
 /// Waits for shutdown to finish, unless it times out or a second signal arrives.
 async fn stop_in_time<T>(shutdown: impl Future<Output = T>, stop: &mut StopRequests) -> Option<T> {
-    // The exit would wait for a node that is dropped.
+    // Leak an unfinished shutdown. Dropping it would drop the node, and the process would then wait
+    // at its exit until the node has closed its files.
     let mut shutdown = ManuallyDrop::new(Box::pin(shutdown));
     tokio::select! {
         outcome = shutdown.as_mut() => Some(outcome),
