@@ -377,13 +377,17 @@ impl Change {
 /// The prefix of all rows of a key in `marks`.
 pub(crate) fn escape(key: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(key.len() + 2 + Change::LENGTH);
-    let mut copied = 0;
-    for zero in memchr::memchr_iter(0, key) {
-        out.extend_from_slice(&key[copied..=zero]);
-        out.push(0xff);
-        copied = zero + 1;
+    let mut rest = key;
+    while let Some(first_zero) = memchr::memchr(0, rest) {
+        out.extend_from_slice(&rest[..first_zero]);
+        rest = &rest[first_zero..];
+        // Zeros often come in runs, and a search for each would take longer.
+        while let [0, after @ ..] = rest {
+            out.extend_from_slice(&[0, 0xff]);
+            rest = after;
+        }
     }
-    out.extend_from_slice(&key[copied..]);
+    out.extend_from_slice(rest);
     out.extend_from_slice(&[0, 1]);
     out
 }
@@ -400,9 +404,14 @@ pub(crate) fn unescape(escaped: &[u8]) -> Result<Bytes, StorageError> {
     let read = || {
         let mut rest = escaped.strip_suffix(&[0, 1])?;
         let mut key = Vec::with_capacity(rest.len());
-        while let Some(zero) = memchr::memchr(0, rest) {
-            key.extend_from_slice(&rest[..=zero]);
-            rest = rest[zero + 1..].strip_prefix(&[0xff])?;
+        while let Some(first_zero) = memchr::memchr(0, rest) {
+            key.extend_from_slice(&rest[..first_zero]);
+            rest = rest[first_zero..].strip_prefix(&[0, 0xff])?;
+            key.push(0);
+            while let [0, 0xff, after @ ..] = rest {
+                key.push(0);
+                rest = after;
+            }
         }
         key.extend_from_slice(rest);
         Some(key.into())
