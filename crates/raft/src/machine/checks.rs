@@ -51,7 +51,7 @@ pub(crate) struct Checkpoint {
 
 impl Checkpoint {
     fn new<S: Replicated>(position: LogId, state: &S) -> Result<Checkpoint, BoxError> {
-        let fields = Fields::of(state, |_| false)?.encode().into();
+        let fields = Fields::of(state, &|_| false)?.encode().into();
         let version = <S as Replicated>::VERSION;
         Ok(Checkpoint { position, version, fingerprint: fingerprint(state)?, fields })
     }

@@ -30,7 +30,7 @@ use std::any::type_name;
 use std::borrow::Cow;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::Write;
+use std::io::{Read, Write};
 use std::sync::Once;
 
 use rmp::decode::{read_array_len, read_map_len, read_str_from_slice};
@@ -87,8 +87,9 @@ impl<T: Serialize + DeserializeOwned> Value for T {
         MessagePack.write(self, out)
     }
 
-    fn inspect_other(&self, encoding: &[u8]) -> Result<(Fingerprint, Tree), BoxError> {
-        let other = MessagePack.read::<T>(encoding)?;
+    fn inspect_other(&self, mut encoding: &[u8]) -> Result<(Fingerprint, Tree), BoxError> {
+        // Snapshots are read from the same type of stream, so `T`'s decoder is compiled only once.
+        let other = MessagePack.read::<T>(&mut encoding as &mut dyn Read)?;
         Ok((other.fingerprint()?, other.tree(true)?))
     }
 }
@@ -126,10 +127,7 @@ enum Content {
 impl Fields {
     /// Lists the fields of a value. Each field for which `may_be_new` returns true is tested for
     /// whether it holds its default. Each such test decodes the whole value.
-    pub(super) fn of(
-        value: &dyn Value,
-        may_be_new: impl Fn(&str) -> bool,
-    ) -> Result<Fields, BoxError> {
+    pub(super) fn of(value: &dyn Value, may_be_new: PathFilter<'_>) -> Result<Fields, BoxError> {
         let tree = value.tree(false)?;
         let mut fields = BTreeMap::new();
         let mut defaults = Vec::new();
@@ -226,7 +224,7 @@ pub(super) fn check_decoded(
         return Err(differs(unlocated));
     }
     let written: Fields = decode(fields)?;
-    let found = Fields::of(value, |path| !written.0.contains_key(path))?;
+    let found = Fields::of(value, &|path| !written.0.contains_key(path))?;
 
     let is_lossy = |(_, content): &(&str, Content)| *content != Content::Default;
     if let Some((path, _)) = written.missing_in(&found).find(is_lossy) {

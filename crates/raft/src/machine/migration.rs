@@ -133,14 +133,12 @@ impl<S: Replicated> Migration<S> {
     }
 }
 
-/// The migrations of a program, oldest first.
+/// The migrations of a program, in any order.
 pub(crate) struct Migrations<S: StateMachine>(Vec<Migration<S>>);
 
 impl<S: StateMachine> Migrations<S> {
     pub(crate) fn new() -> Migrations<S> {
-        let mut migrations = S::migrations();
-        migrations.sort_by_key(|migration| migration.version);
-        Migrations(migrations)
+        Migrations(S::migrations())
     }
 
     /// Checks that each migration is from an earlier version than the program's.
@@ -170,23 +168,25 @@ impl<S: StateMachine> Migrations<S> {
     /// Finds the migration for commands of `version`. Returns the last version that used the old
     /// type, and the converter for that type. Returns `None` if no migration applies.
     pub(crate) fn commands_of(&self, version: u32) -> Option<(u32, &dyn OldCommands<S>)> {
-        self.0.iter().find_map(|migration| match &migration.conversion {
+        let later = self.0.iter().filter_map(|migration| match &migration.conversion {
             Conversion::Commands(old) if version <= migration.version => {
                 Some((migration.version, &**old))
             }
             _ => None,
-        })
+        });
+        later.min_by_key(|(last, _)| *last)
     }
 
     /// Finds the migration for a state of `version`. Returns the last version that used the old
     /// type, and the converter for that type. Returns `None` if no migration applies.
     pub(crate) fn state_of(&self, version: u32) -> Option<(u32, &dyn OldState<S>)> {
-        self.0.iter().find_map(|migration| match &migration.conversion {
+        let later = self.0.iter().filter_map(|migration| match &migration.conversion {
             Conversion::State(old) if version <= migration.version => {
                 Some((migration.version, &**old))
             }
             _ => None,
-        })
+        });
+        later.min_by_key(|(last, _)| *last)
     }
 }
 

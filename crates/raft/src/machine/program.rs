@@ -156,7 +156,7 @@ impl<S: StateMachine> Program<S> {
         let mut fields = None;
         if has_field_names(&S::codec()) {
             let has_older_readers = needed.max(data_version) < type_version;
-            fields = Some(Fields::of(decoded.value(), |_| has_older_readers)?);
+            fields = Some(Fields::of(decoded.value(), &|_| has_older_readers)?);
         }
         let found = decoded.value().fingerprint()?;
         let stored = check_round_trip((command, fingerprint), (&decoded.upgrade(), found))?;

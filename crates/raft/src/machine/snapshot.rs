@@ -59,7 +59,7 @@ pub(crate) fn write<S: Replicated>(
     let decode = |stream: &mut dyn Read| {
         let (type_version, decoded) = decode::<S>(stream)?;
         let is_newer = version < type_version;
-        let fields = Fields::of(decoded.value(), |path| is_newer && !known.paths.contains(path))?;
+        let fields = Fields::of(decoded.value(), &|path| is_newer && !known.paths.contains(path))?;
         Ok::<_, BoxError>((is_newer, fields, decoded.value().fingerprint()?, decoded.upgrade()))
     };
     let mut encoded = None;

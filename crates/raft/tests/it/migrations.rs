@@ -82,6 +82,31 @@ async fn a_restart_and_a_backup_both_lead_to_the_new_types() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn migrations_may_be_listed_newest_first() {
+    machine!(Newest { count: u64 }, |state, command: Command| -> u64 { execute(&mut state.count, command) }
+        const VERSION: u32 = 3;
+
+        fn migrations() -> Vec<Migration<Newest>> {
+            vec![
+                Migration::commands(2, |command| command, |command: &Command| Some(command.clone())),
+                Migration::state(2, |Second { sum }| Newest { count: sum }, |new| Second { sum: new.count }),
+                Migration::commands(1, |Add(amount)| Command::Add(amount), downgrade),
+                Migration::state(1, |First { total }| Newest { count: total }, |new| First { total: new.count }),
+            ]
+        }
+    );
+
+    let mut cluster = TestCluster::<First>::start(3).await;
+    let node = deploy::<Newest>(&mut cluster, 0).await;
+    assert_eq!(node.write(Command::Add(5)).await, Ok(5));
+
+    cluster.snapshot().await;
+    cluster.crash(0).await;
+    cluster.restart(0).await;
+    assert_eq!(cluster.check_replicas(|old| old.total).await, Ok(5));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_migrated_node_writes_the_old_types_until_the_data_is_upgraded() {
     let mut cluster = TestCluster::<First>::start(3).await;
     let node = deploy::<Second>(&mut cluster, 0).await;
