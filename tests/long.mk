@@ -86,7 +86,8 @@ bench-encryption:
 	@scripts/deps
 	$(WITH_ROCKSDB) scripts/bench-encryption $(dir $(BALSA)) $(ROUNDS) $(SCALE)
 
-# Measure how one user's flood delays another user, in Balsa and etcd.
+# Measure how one user's flood delays another user, in Balsa and etcd. With EARLIER, compare the
+# rate of a flood that is alone instead.
 bench-neighbours: build $(addprefix $(TARGET_DIR)/etcd/,etcd benchmark)
 	$(WITH_ROCKSDB) scripts/bench-neighbours $(dir $(BALSA)) $(TARGET_DIR)/etcd --rounds $(ROUNDS) $(if $(EARLIER),--earlier $(EARLIER))
 
