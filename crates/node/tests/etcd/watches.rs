@@ -274,6 +274,14 @@ impl RandomRequests {
         self.record.push(format!("{events:?}"));
     }
 
+    /// Raises the revision, by writing a key that nobody watches. etcd may confirm a new watch before
+    /// it sends an older progress notification, which says nothing about that watch's events.
+    async fn outdate_notifications(&mut self) {
+        let put = PutRequest { key: "0".into(), ..Default::default() };
+        let response = self.kv.put(put).await.expect("put").into_inner();
+        self.revision = response.header.expect("a header").revision;
+    }
+
     /// Waits until the watches have returned everything so far, and records it.
     async fn record_events(&mut self) {
         let mut returned: BTreeMap<i64, Vec<String>> = BTreeMap::new();
@@ -304,6 +312,7 @@ impl RandomRequests {
             if response.created {
                 self.is_awaited = false;
                 lines.push(format!("created {id} at {revision}: {:?}", response.cancel_reason));
+                self.outdate_notifications().await;
                 if !response.canceled {
                     self.ids.push(id);
                 }
