@@ -6,6 +6,8 @@ use std::io::Read as _;
 use std::pin::Pin;
 use std::time::Duration;
 
+use balsa_proto::etcdserverpb::LeaseTimeToLiveResponse;
+use balsa_testkit::process::STEP_TIMEOUT;
 use balsa_testkit::process::methods::framed;
 use bytes::Bytes;
 use flate2::bufread::GzDecoder;
@@ -89,8 +91,7 @@ impl Row {
             let value = HeaderValue::from_static(value);
             request.headers_mut().insert(HeaderName::from_static(name), value);
         }
-        let is_range_stream = self.path.ends_with("/RangeStream");
-        let outcome = timeout(limit, exchange(channel, request, is_range_stream)).await;
+        let outcome = timeout(limit, exchange(channel, request, &self.path)).await;
         let outcome = outcome.unwrap_or_else(|_| Err("no response".to_owned()));
         outcome.unwrap_or_else(|error| Outcome { http: 0, status: None, content: error })
     }
@@ -99,7 +100,7 @@ impl Row {
 async fn exchange(
     channel: &mut Channel,
     request: Request<Body>,
-    is_range_stream: bool,
+    path: &str,
 ) -> Result<Outcome, String> {
     let describe = |error: &dyn std::error::Error| {
         error.source().map_or_else(|| error.to_string(), |source| source.to_string())
@@ -116,11 +117,8 @@ async fn exchange(
         }
     }
     let status = status(&trailers);
-    let content = if status.is_some() {
-        messages(&bytes, is_range_stream)
-    } else {
-        text(&head.headers, &bytes)
-    };
+    let content =
+        if status.is_some() { messages(&bytes, path) } else { text(&head.headers, &bytes) };
     Ok(Outcome { http: head.status.as_u16(), status, content })
 }
 
@@ -130,9 +128,8 @@ fn status(headers: &HeaderMap) -> Option<(tonic::Code, String)> {
     Some((status.code(), status.message().replace('\u{a0}', " ")))
 }
 
-/// The messages of a response, each without the term. For a `RangeStream`, only the `RangeResponse`
-/// in each message's first field is compared.
-fn messages(mut bytes: &[u8], is_range_stream: bool) -> String {
+/// The messages of a response, each without the term.
+fn messages(mut bytes: &[u8], path: &str) -> String {
     let mut all = Vec::new();
     while let Some((head, rest)) = bytes.split_at_checked(5) {
         let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]) as usize;
@@ -142,13 +139,28 @@ fn messages(mut bytes: &[u8], is_range_stream: bool) -> String {
             GzDecoder::new(message).read_to_end(&mut decompressed).expect("decompress a response");
             message = &decompressed;
         }
-        let range = if is_range_stream { wire::first_content(message) } else { None };
-        let message = range.as_deref().unwrap_or(message);
+        let comparable = match path.rsplit('/').next() {
+            // Only the `RangeResponse` in the first field is compared.
+            Some("RangeStream") => wire::first_content(message),
+            Some("LeaseTimeToLive") => without_elapsed_time(message),
+            _ => None,
+        };
+        let message = comparable.as_deref().unwrap_or(message);
         let message = wire::without_term(message).unwrap_or_else(|| message.to_vec());
         all.push(message.escape_ascii().to_string());
         bytes = rest;
     }
     all.join("; ")
+}
+
+/// The response with the remaining TTL that it would have had right after the grant, since the time
+/// in between varies. Returns `None` if the lease was not granted a moment ago.
+fn without_elapsed_time(message: &[u8]) -> Option<Vec<u8>> {
+    let response = LeaseTimeToLiveResponse::decode(message).ok()?;
+    let granted = response.granted_ttl;
+    let recent = (granted - STEP_TIMEOUT.as_secs() as i64).max(0)..granted;
+    let is_recent = recent.contains(&response.ttl);
+    is_recent.then(|| LeaseTimeToLiveResponse { ttl: granted - 1, ..response }.encode_to_vec())
 }
 
 /// The text of a non-gRPC response.
