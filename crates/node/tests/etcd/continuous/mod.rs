@@ -51,6 +51,13 @@ impl Archive {
         self.start(&source.endpoints().join(","), &line)
     }
 
+    /// Records at the default rate of one segment a second. A standby commits each segment by itself,
+    /// so on a busy machine it would fall ever further behind ten a second.
+    fn record_for_standby(&self, source: &Cluster, flags: &str) -> Running {
+        let line = format!("backup record ARCHIVE --poll-interval=1s {flags}");
+        self.start(&source.endpoints().join(","), &line)
+    }
+
     /// Waits until a revision can be restored from the newest snapshot, and returns all rows of the list.
     fn wait_for(&self, revision: i64) -> Vec<Value> {
         until_blocking(&format!("revision {revision} in the archive"), || {

@@ -31,7 +31,7 @@ struct Pair {
 impl Pair {
     async fn start(source: Cluster, flags: &'static str) -> Pair {
         let archive = Archive::beside(&source, "archive");
-        let recorder = archive.record(&source, flags);
+        let recorder = archive.record_for_standby(&source, flags);
         archive.wait_for(1);
 
         let timing: Vec<&str> =
@@ -382,7 +382,7 @@ async fn kill_at_each_step(program: &Path, victims: &[Victim]) {
                 Victim::Cutover => cutover.kill(),
                 Victim::Recorder => {
                     pair.recorder.kill();
-                    pair.recorder = pair.archive.record(&pair.source, "");
+                    pair.recorder = pair.archive.record_for_standby(&pair.source, "");
                 }
                 Victim::Follower => pair.restart_follower(),
                 Victim::SourceLeader if step > Step::Prepared => {}
