@@ -16,7 +16,8 @@
 //! equally slow, the leader stays.
 //!
 //! The wait before a transfer is one election timeout if the leader is stalled or damaged, and 5 s
-//! otherwise. It doubles, up to six times, in two cases:
+//! otherwise. A leader that reaches fewer voters waits for the longer of the two. The wait doubles,
+//! up to six times, in two cases:
 //!
 //! - A transfer to the same voter has timed out. Proposals are blocked during a transfer, so failed
 //!   attempts must back off.
@@ -436,7 +437,13 @@ impl Raft {
         let is_caught_up = matches!(peer.mode, SendMode::Replicate(_))
             && peer.next > self.log.last_index()
             && self.in_transit(peer) < self.config.election_timeout;
-        let wait = if is_stall(reason) { self.config.election_timeout } else { PREFERENCE_WAIT };
+        let wait = match reason {
+            _ if is_stall(reason) => self.config.election_timeout,
+            // A voter that is not reached may only be pausing, and the election timeout says how
+            // long a pause is tolerated.
+            StepDownReason::ReachesFewer => PREFERENCE_WAIT.max(self.config.election_timeout),
+            _ => PREFERENCE_WAIT,
+        };
         let is_over = since.after(wait * (1 << doublings.min(MAX_DOUBLINGS))) <= self.now;
         (is_over && (is_caught_up || is_stall(reason))).then_some((id, reason, since))
     }

@@ -5,7 +5,8 @@
 //! command in parentheses prints nothing. A command after `!` must fail.
 //!
 //! ```text
-//! cluster nodes=3 learners=1 joining=1 pre-vote=false apply-ahead-after=10 start=false cached-entries=1 …
+//! cluster nodes=3 learners=1 joining=1 pre-vote=false election-timeout=5000 apply-ahead-after=10
+//!         start=false cached-entries=1 …
 //!                      (a joining node starts with an empty membership; `cached-entries` and the
 //!                      like are fields of `Limits`)
 //! given 1 term=2 vote=1 applied=1 1@1=a 2@2     set the disk of a node before its start
@@ -178,6 +179,7 @@ impl Runner {
         let joining: u64 = args.optional("joining")?.unwrap_or(0);
         let pre_vote = args.optional("pre-vote")?.unwrap_or(true);
         let apply_ahead_after = args.optional("apply-ahead-after")?.map(Duration::from_millis);
+        let election_timeout = args.optional("election-timeout")?.map(Duration::from_millis);
         let limits = limits(args)?;
         let start = args.optional("start")?.unwrap_or(true);
         let mut membership = Membership::from_voters((1..=voters).map(NodeId));
@@ -188,6 +190,7 @@ impl Runner {
         for id in (1..=all).map(NodeId) {
             let mut config = Config::new(id, Incarnation(0));
             config.pre_vote = pre_vote;
+            config.election_timeout = election_timeout.unwrap_or(config.election_timeout);
             config.apply_ahead_after = apply_ahead_after;
             config.limits = limits.clone();
             let known = if id.0 <= voters + learners {
