@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::{Arc, Mutex};
 
 use balsa_raft_core::Incarnation;
@@ -9,6 +10,7 @@ use balsa_raft_net::{Peer, Transport, TransportEvent};
 use balsa_testkit::wait::until_blocking;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;
+use tokio::task::JoinHandle;
 
 use super::support::{
     STREAMS_BOTH_WAYS, STREAMS_ONE_WAY, TestNode, append, appended, heartbeat, identity, listen,
@@ -74,9 +76,10 @@ struct TestProxy {
 
 struct ProxyState {
     target: SocketAddr,
-    /// Whether the end of one side's connection is passed on to the other side.
-    forwards_close: bool,
-    open: Vec<tokio::task::AbortHandle>,
+    /// If this is set, it collects a duplicate of each accepted socket. A connection that is cut
+    /// then falls silent, but stays open.
+    kept_open: Option<Vec<OwnedFd>>,
+    open: Vec<JoinHandle<io::Result<()>>>,
 }
 
 impl TestProxy {
@@ -84,18 +87,16 @@ impl TestProxy {
         let runtime = Runtime::new().expect("build a runtime");
         let address = listener.local_addr().expect("the listener is bound");
         listener.set_nonblocking(true).expect("set the socket option");
-        let state =
-            Arc::new(Mutex::new(ProxyState { target, forwards_close: true, open: Vec::new() }));
+        let state = Arc::new(Mutex::new(ProxyState { target, kept_open: None, open: Vec::new() }));
         let shared = Arc::clone(&state);
         runtime.spawn(async move {
             let listener = TcpListener::from_std(listener).expect("register the listener");
             while let Ok((near, _)) = listener.accept().await {
-                let (target, forwards_close) = {
-                    let state = shared.lock().expect("lock is not poisoned");
-                    (state.target, state.forwards_close)
-                };
-                let task = tokio::spawn(relay(near, target, forwards_close));
-                shared.lock().expect("lock is not poisoned").open.push(task.abort_handle());
+                let state = &mut *shared.lock().expect("lock is not poisoned");
+                if let Some(kept) = &mut state.kept_open {
+                    kept.push(near.as_fd().try_clone_to_owned().expect("duplicate the socket"));
+                }
+                state.open.push(tokio::spawn(relay(near, state.target)));
             }
         });
         TestProxy { address, runtime, state }
@@ -105,9 +106,13 @@ impl TestProxy {
         change(&mut self.state.lock().expect("lock is not poisoned"));
     }
 
-    /// Closes all connections. New ones are possible immediately.
+    /// Stops relaying on all connections. New ones are possible immediately.
     fn cut(&self) {
-        self.set(|state| state.open.drain(..).for_each(|task| task.abort()));
+        let open = std::mem::take(&mut self.state.lock().expect("lock is not poisoned").open);
+        open.iter().for_each(JoinHandle::abort);
+        for task in open {
+            let _cancelled = self.runtime.block_on(task);
+        }
     }
 
     /// The node as a peer that is reached through this proxy.
@@ -116,28 +121,10 @@ impl TestProxy {
     }
 }
 
-/// Connects to `target`, and copies all data between this connection and `near`. See
-/// [`ProxyState::forwards_close`].
-async fn relay(mut near: TcpStream, target: SocketAddr, forwards_close: bool) -> io::Result<()> {
+/// Connects to `target`, and copies all data between this connection and `near`.
+async fn relay(mut near: TcpStream, target: SocketAddr) -> io::Result<()> {
     let mut far = TcpStream::connect(target).await?;
-    if forwards_close {
-        tokio::io::copy_bidirectional(&mut near, &mut far).await?;
-        return Ok(());
-    }
-    let (mut near_read, mut near_write) = near.split();
-    let (mut far_read, mut far_write) = far.split();
-    let there = tokio::io::copy(&mut near_read, &mut far_write);
-    let back = async {
-        let copied = tokio::io::copy(&mut far_read, &mut near_write).await;
-        std::future::pending::<()>().await;
-        copied
-    };
-    let there = async {
-        let copied = there.await;
-        std::future::pending::<()>().await;
-        copied
-    };
-    tokio::try_join!(there, back).map(|_| ())
+    tokio::io::copy_bidirectional(&mut near, &mut far).await.map(drop)
 }
 
 /// Both processes run: a new connection reaches the same incarnation, so none has ended.
@@ -177,9 +164,11 @@ fn a_probe_finds_that_a_process_was_replaced_behind_an_open_connection() {
     let one = TestNode::start(listen(), identity(1, 101), test_options());
     let two = TestNode::start(listen(), identity(2, 102), test_options());
     let proxy = TestProxy::to(two.address, listen());
-    proxy.set(|state| state.forwards_close = false);
+    proxy.set(|state| state.kept_open = Some(Vec::new()));
     one.set_peers(vec![proxy.peer_behind(&two)]);
     until_blocking("the lanes to be open", || one.counts_of(&two).streams_open == STREAMS_ONE_WAY);
+    // Cut first, because a node that is killed in this process may still reset its streams.
+    proxy.cut();
     two.kill();
     let two = TestNode::start(listen(), identity(2, 202), test_options());
     proxy.set(|state| state.target = two.address);
