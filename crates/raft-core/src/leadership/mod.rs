@@ -43,8 +43,8 @@ use crate::types::{Index, NodeId, Time};
 
 use decision::{Voter, Voters};
 
-/// How long a voter must be better than the leader before leadership is transferred to it. If the
-/// leader is stalled or damaged, the wait is one election timeout instead.
+/// How long a voter must be better than the leader before leadership is transferred to it. The
+/// module's documentation lists the cases in which the wait depends on the election timeout.
 const PREFERENCE_WAIT: Duration = Duration::from_secs(5);
 /// The maximum number of times that the wait before a transfer doubles.
 const MAX_DOUBLINGS: u32 = 6;
