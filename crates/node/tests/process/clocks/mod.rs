@@ -73,6 +73,7 @@ async fn leases_expire_and_elections_begin_after_clocks_go_back() {
 /// change, every write must succeed, a watch must get each event once, and a lease must keep its
 /// remaining time. In the end, a killed leader must be replaced.
 async fn change_clocks(jumps: &[[i64; 3]], writes: usize) {
+    // On a busy machine, the leader might otherwise hand over to a faster member.
     let mut cluster = with_shifted_clocks(&["--transfer-slow-leader=false"]);
     cluster.start_all_stable().await;
     let leader = cluster.wait_leader().await;
