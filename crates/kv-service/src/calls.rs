@@ -52,7 +52,7 @@ pub(crate) enum PeerResponse {
     },
     Status(Bytes),
     Timeline(Bytes),
-    /// The identities, each with its demand in bytes.
+    /// The identities, each with its demand in bytes per second.
     Writers(Vec<(ClientIdentity, u64)>),
     Transferred,
 }
@@ -326,8 +326,10 @@ fn lease_reply_from_wire(reply: &wire::leases_reply::Lease) -> LeaseReply {
     }
 }
 
-fn writer_to_wire((identity, demand_bytes): (ClientIdentity, u64)) -> wire::writers_reply::Writer {
-    let writer = wire::writers_reply::Writer { demand_bytes, ..Default::default() };
+fn writer_to_wire(
+    (identity, bytes_per_second): (ClientIdentity, u64),
+) -> wire::writers_reply::Writer {
+    let writer = wire::writers_reply::Writer { bytes_per_second, ..Default::default() };
     match identity {
         ClientIdentity::User(name) => {
             wire::writers_reply::Writer { user: name.to_string(), ..writer }
@@ -348,7 +350,7 @@ fn writer_from_wire(writer: wire::writers_reply::Writer) -> (ClientIdentity, u64
     } else {
         ClientIdentity::User(writer.user.into())
     };
-    (identity, writer.demand_bytes)
+    (identity, writer.bytes_per_second)
 }
 
 #[cfg(test)]

@@ -2,8 +2,8 @@
 //!
 //! All writes pass through one log, so a write waits for everything that was proposed before it. A
 //! flood therefore delays others by what it has *in flight*: proposed, and not applied yet. While
-//! two identities write, the [`Pacer`] sets a *ceiling* on the bytes that each may have in flight.
-//! The rest of the flood waits outside of the log, where others can overtake it.
+//! another identity writes too, the [`Pacer`] sets a *ceiling* on the bytes that each may have in
+//! flight. The rest of the flood waits outside of the log, where others can overtake it.
 //!
 //! No fixed ceiling suits all clusters. With fast disks, a few dozen writes in flight keep the
 //! processors busy. If a sync takes 20 ms, it needs a thousand. So the ceiling is a *window* that is
@@ -14,9 +14,14 @@
 //! 2. The window grows while writes take less than one and a half times as long, and shrinks while
 //!    they take longer.
 //!
-//! Pacing costs the flood some of its rate, which is only worth it if somebody gains. So the ceiling
-//! is never below twice the *demand* of the most modest writer: what that writer has in flight or
-//! waiting, on average. Identities that are about equally busy thus do not slow each other down.
+//! Pacing costs the flood some of its rate, which is only worth it if somebody gains. So there is a
+//! ceiling only while one identity has over twice the *demand* of the most modest writer, and that
+//! ceiling leaves room for twice the modest demand. Identities that are about equally busy thus do
+//! not slow each other down.
+//!
+//! A demand is the rate at which an identity would write if it never waited for the ceiling. The
+//! bytes in flight would be a poor measure, because they grow with the latency. When the disks slow
+//! down, a writer that was measured just before would look far more modest than it is.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,8 +33,12 @@ use tokio::time::Instant;
 const MIN_WINDOW_BYTES: u64 = 64 << 10;
 /// The latency that the window aims at, as a multiple of the base latency.
 const TARGET_LATENCY_FACTOR: f64 = 1.5;
-/// The ceiling is at least this many times the demand of the most modest writer.
-const DEMAND_FACTOR: u64 = 2;
+/// An identity may have this many times the demand of the most modest writer without being paced.
+const DEMAND_FACTOR: f64 = 2.0;
+/// Roughly the time over which a demand is averaged. A single round has too few writes for that.
+const DEMAND_PERIOD: Duration = Duration::from_secs(1);
+/// Prevents a division by zero if the clock has not advanced.
+const MIN_LATENCY_SECONDS: f64 = 1e-9;
 /// The shortest time between two changes of the ceiling.
 const ROUND: Duration = Duration::from_millis(100);
 /// How long a measurement of the base latency is used.
@@ -73,6 +82,8 @@ pub(crate) struct Pacer {
     /// The recent writers at this member, and those that other members have reported.
     own_writers: BTreeMap<ClientIdentity, Demand>,
     peer_writers: BTreeMap<ClientIdentity, Demand>,
+    /// When the last write that counts in `own_writers` was proposed.
+    measured_until: Instant,
     asked_at: Option<Instant>,
     window_bytes: u64,
     base: Option<BaseLatency>,
@@ -100,17 +111,21 @@ enum Mode {
     Pacing,
 }
 
-/// The bytes of an identity's writes, each multiplied by its duration in seconds. Divided by the
-/// length of the round, this gives the average number of bytes (Little's law).
+/// Sums over the writes of an identity in one round.
 #[derive(Debug, Default)]
 struct Work {
+    /// The bytes that it would have written if it had not waited for permits.
     demanded: f64,
+    /// The bytes of each write, multiplied by its latency in seconds. Divided by the length of the
+    /// round, this gives the average number of bytes in flight (Little's law).
     in_flight: f64,
 }
 
+/// A moving average of the rate that an identity demands.
 #[derive(Clone, Copy, Debug)]
 struct Demand {
-    bytes: u64,
+    bytes: f64,
+    seconds: f64,
     seen_at: Instant,
 }
 
@@ -126,6 +141,7 @@ impl Pacer {
             round: Round::new(now, Mode::Unpaced),
             own_writers: BTreeMap::new(),
             peer_writers: BTreeMap::new(),
+            measured_until: now,
             asked_at: None,
             window_bytes: MIN_WINDOW_BYTES,
             base: None,
@@ -137,50 +153,71 @@ impl Pacer {
         let Write { bytes, requested_at, proposed_at, ended_at: now } = write;
         let round = &mut self.round;
         let work = round.work.entry(identity.clone()).or_default();
-        work.demanded += bytes as f64 * (now - requested_at).as_secs_f64();
-        work.in_flight += bytes as f64 * (now - proposed_at).as_secs_f64();
+        let latency = (now - proposed_at).as_secs_f64();
+        let waited = (proposed_at - requested_at).as_secs_f64();
+        work.demanded += bytes as f64 * (1.0 + waited / latency.max(MIN_LATENCY_SECONDS));
+        work.in_flight += bytes as f64 * latency;
         if proposed_at >= round.began_at {
             round.latency += now - proposed_at;
             round.writes += 1;
         }
 
         let has_ended = now - round.began_at >= ROUND && round.writes > 0;
-        has_ended.then(|| self.end_round(identity, now))
+        has_ended.then(|| self.end_round(identity, write))
     }
 
-    /// The recent writers at this member with the lowest demand, in bytes.
+    /// The recent writers at this member with the lowest demand, in bytes per second.
     pub(crate) fn modest_writers(&self, now: Instant) -> Vec<(ClientIdentity, u64)> {
         let recent = self.own_writers.iter().filter(|(_, demand)| demand.is_recent(now));
         let mut writers: Vec<_> =
-            recent.map(|(identity, demand)| (identity.clone(), demand.bytes)).collect();
-        writers.sort_by_key(|(_, bytes)| *bytes);
+            recent.map(|(identity, demand)| (identity.clone(), demand.rate() as u64)).collect();
+        writers.sort_by_key(|(_, rate)| *rate);
         writers.truncate(REPORTED_WRITERS);
         writers
     }
 
     /// Records the [writers](Pacer::modest_writers) of another member.
     pub(crate) fn add_peer_writers(&mut self, writers: Vec<(ClientIdentity, u64)>, now: Instant) {
-        let demand = |(identity, bytes)| (identity, Demand { bytes, seen_at: now });
+        let demand = |(identity, rate)| {
+            (identity, Demand { bytes: rate as f64, seconds: 1.0, seen_at: now })
+        };
         self.peer_writers.extend(writers.into_iter().map(demand));
     }
 
-    /// `last` is the identity whose write has ended the round.
-    fn end_round(&mut self, last: &ClientIdentity, now: Instant) -> Decision {
+    /// `write` has ended the round, and `last` is its identity.
+    fn end_round(&mut self, last: &ClientIdentity, write: Write) -> Decision {
+        let now = write.ended_at;
         let round = std::mem::replace(&mut self.round, Round::new(now, Mode::Unpaced));
         let seconds = (now - round.began_at).as_secs_f64();
+
+        // Later writes are still in flight and not counted, so their time must not count either.
+        let measured_from = std::mem::replace(&mut self.measured_until, write.proposed_at);
+        let measured_seconds = (write.proposed_at - measured_from).max(ROUND).as_secs_f64();
+        let kept = (1.0 - measured_seconds / DEMAND_PERIOD.as_secs_f64()).max(0.0);
+        for demand in self.own_writers.values_mut() {
+            demand.bytes *= kept;
+            demand.seconds = demand.seconds * kept + measured_seconds;
+        }
 
         let mut in_flight_bytes = 0;
         for (identity, work) in round.work {
             in_flight_bytes = in_flight_bytes.max((work.in_flight / seconds) as u64);
             // After a pause, the other writes of the round may be long past.
             let seen_at = if identity == *last { now } else { now.min(round.began_at + ROUND) };
-            let demand = Demand { bytes: (work.demanded / seconds) as u64, seen_at };
-            self.own_writers.insert(identity, demand);
+            let new = Demand { bytes: 0.0, seconds: measured_seconds, seen_at };
+            let demand = self.own_writers.entry(identity).or_insert(new);
+            demand.bytes += work.demanded;
+            demand.seen_at = seen_at;
         }
         self.own_writers.retain(|_, demand| demand.is_recent(now));
         self.peer_writers.retain(|_, demand| demand.is_recent(now));
 
-        self.adapt(round.mode, round.latency / round.writes, in_flight_bytes, now);
+        let latency = round.latency / round.writes;
+        self.adapt(round.mode, latency, in_flight_bytes, now);
+
+        let bytes_at = |rate: f64| (rate * latency.as_secs_f64()) as u64;
+        let highest_demand = self.own_writers.values().map(Demand::rate).fold(0.0, f64::max);
+        let is_flooded = bytes_at(highest_demand) > MIN_WINDOW_BYTES;
 
         let is_base_recent = self.base.is_some_and(|base| now - base.measured_at < BASE_LIFETIME);
         let (mode, window_bytes) = if is_base_recent {
@@ -188,13 +225,13 @@ impl Pacer {
         } else {
             (Mode::Probing, MIN_WINDOW_BYTES)
         };
-        let ceiling =
-            self.lowest_demand().map(|bytes| window_bytes.max(bytes.saturating_mul(DEMAND_FACTOR)));
+        let allowed = self.lowest_demand().map(|rate| rate * DEMAND_FACTOR);
+        let exceeded = allowed.filter(|rate| is_flooded && highest_demand > *rate);
+        let ceiling = exceeded.map(|rate| window_bytes.max(bytes_at(rate)));
         if ceiling == Some(window_bytes) {
             self.round.mode = mode;
         }
 
-        let is_flooded = self.own_writers.values().any(|demand| demand.bytes > MIN_WINDOW_BYTES);
         let asks_peers = is_flooded && self.asked_at.is_none_or(|at| now - at >= INQUIRY_INTERVAL);
         if asks_peers {
             self.asked_at = Some(now);
@@ -214,7 +251,8 @@ impl Pacer {
             (_, base) => base.insert(BaseLatency { latency, measured_at: now }).latency,
         };
 
-        let gain = TARGET_LATENCY_FACTOR * base.as_secs_f64() / latency.as_secs_f64().max(1e-9);
+        let gain = TARGET_LATENCY_FACTOR * base.as_secs_f64()
+            / latency.as_secs_f64().max(MIN_LATENCY_SECONDS);
         self.window_bytes = if gain < 1.0 {
             MIN_WINDOW_BYTES.max((self.window_bytes as f64 * gain.max(0.5)) as u64)
         } else {
@@ -226,18 +264,18 @@ impl Pacer {
     }
 
     /// The demand of the most modest writer in the cluster; `None` if there are not two writers.
-    fn lowest_demand(&self) -> Option<u64> {
+    fn lowest_demand(&self) -> Option<f64> {
         let own = self.own_writers.iter().map(|(identity, demand)| {
             self.peer_writers
                 .get(identity)
-                .map_or(demand.bytes, |peer| peer.bytes.max(demand.bytes))
+                .map_or(demand.rate(), |peer| peer.rate().max(demand.rate()))
         });
         let others = self
             .peer_writers
             .iter()
             .filter(|(identity, _)| !self.own_writers.contains_key(identity));
-        let demands: Vec<u64> = own.chain(others.map(|(_, demand)| demand.bytes)).collect();
-        if demands.len() > 1 { demands.into_iter().min() } else { None }
+        let demands: Vec<f64> = own.chain(others.map(|(_, demand)| demand.rate())).collect();
+        if demands.len() > 1 { demands.into_iter().reduce(f64::min) } else { None }
     }
 }
 
@@ -248,6 +286,11 @@ impl Round {
 }
 
 impl Demand {
+    /// In bytes per second.
+    fn rate(&self) -> f64 {
+        self.bytes / self.seconds
+    }
+
     fn is_recent(&self, now: Instant) -> bool {
         now - self.seen_at <= WRITER_LIFETIME
     }
@@ -376,8 +419,43 @@ mod tests {
     #[test]
     fn a_window_does_not_grow_while_it_is_unused() {
         let mut cluster = Cluster::new(2);
-        cluster.run(60, &[("one", 2), ("two", 1)]);
-        assert_eq!((cluster.ceiling, cluster.inquiries), (Some(MIN_WINDOW_BYTES), 0));
+        cluster.run(60, &[("one", 8), ("two", 1)]);
+        assert_eq!(cluster.pacer.window_bytes, MIN_WINDOW_BYTES);
+        assert_eq!((cluster.ceiling, cluster.inquiries), (None, 0));
+    }
+
+    #[test]
+    fn equally_busy_identities_get_no_ceiling_when_the_disks_slow_down() {
+        const INTERVAL: Duration = Duration::from_millis(10);
+
+        // Three identities write 100 times a second each, at one member or at one each.
+        for members in [[0, 0, 0], [0, 1, 2]] {
+            let mut now = Instant::now();
+            let mut pacers = [(); 3].map(|()| Pacer::new(now));
+            let mut inquiries = 0;
+            for writes in [[1; 200].as_slice(), &[30; 8], &[1; 200], &[70; 4]].concat() {
+                now += INTERVAL * writes;
+                for age in (1..=writes).rev() {
+                    let at = now - INTERVAL * age;
+                    let write =
+                        Write { bytes: 12_000, requested_at: at, proposed_at: at, ended_at: now };
+                    for (name, member) in ["one", "two", "three"].into_iter().zip(members) {
+                        let Some(decision) = pacers[member].record(&user(name), write) else {
+                            continue;
+                        };
+                        assert_eq!(decision.ceiling, None, "{members:?}, {writes} writes");
+                        if decision.asks_peers {
+                            inquiries += 1;
+                            for other in [(member + 1) % 3, (member + 2) % 3] {
+                                let writers = pacers[other].modest_writers(now);
+                                pacers[member].add_peer_writers(writers, now);
+                            }
+                        }
+                    }
+                }
+            }
+            assert!(inquiries > 0, "the members never looked flooded");
+        }
     }
 
     #[test]

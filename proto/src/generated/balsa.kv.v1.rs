@@ -86,9 +86,9 @@ pub mod writers_reply {
         /// Whether it is the program that embeds the member.
         #[prost(bool, tag = "3")]
         pub is_embedded: bool,
-        /// The average size of its writes that were waiting or in flight.
+        /// The rate at which it would write if it never had to wait for other identities.
         #[prost(uint64, tag = "4")]
-        pub demand_bytes: u64,
+        pub bytes_per_second: u64,
     }
 }
 /// Asks the leader to transfer its leadership. The reply has no fields.
