@@ -190,7 +190,8 @@ impl Pacer {
         let round = std::mem::replace(&mut self.round, Round::new(now, Mode::Unpaced));
         let seconds = (now - round.began_at).as_secs_f64();
 
-        // Later writes are still in flight and not counted, so their time must not count either.
+        // Writes that were proposed after `write` have not been recorded yet. The rates are therefore
+        // measured up to its proposal. Measured up to now, they would dip whenever a sync is slow.
         let measured_from = std::mem::replace(&mut self.measured_until, write.proposed_at);
         let measured_seconds = (write.proposed_at - measured_from).max(ROUND).as_secs_f64();
         let kept = (1.0 - measured_seconds / DEMAND_PERIOD.as_secs_f64()).max(0.0);
