@@ -188,7 +188,15 @@ impl Pacer {
     fn end_round(&mut self, last: &ClientIdentity, write: Write) -> Decision {
         let now = write.ended_at;
         let round = std::mem::replace(&mut self.round, Round::new(now, Mode::Unpaced));
-        let seconds = (now - round.began_at).as_secs_f64();
+        let latency = round.latency / round.writes;
+        self.adapt(round.mode, latency, round.highest_in_flight_bytes(now), now);
+        self.update_demands(round, last, write);
+        self.decide(latency, now)
+    }
+
+    /// Adds the work of a round to the moving averages, and forgets the writers that have stopped.
+    fn update_demands(&mut self, round: Round, last: &ClientIdentity, write: Write) {
+        let now = write.ended_at;
 
         // Writes that were proposed after `write` have not been recorded yet. The rates are therefore
         // measured up to its proposal. Measured up to now, they would dip whenever a sync is slow.
@@ -200,9 +208,7 @@ impl Pacer {
             demand.seconds = demand.seconds * kept + measured_seconds;
         }
 
-        let mut in_flight_bytes = 0;
         for (identity, work) in round.work {
-            in_flight_bytes = in_flight_bytes.max((work.in_flight / seconds) as u64);
             // After a pause, the other writes of the round may be long past.
             let seen_at = if identity == *last { now } else { now.min(round.began_at + ROUND) };
             let new = Demand { bytes: 0.0, seconds: measured_seconds, seen_at };
@@ -212,10 +218,10 @@ impl Pacer {
         }
         self.own_writers.retain(|_, demand| demand.is_recent(now));
         self.peer_writers.retain(|_, demand| demand.is_recent(now));
+    }
 
-        let latency = round.latency / round.writes;
-        self.adapt(round.mode, latency, in_flight_bytes, now);
-
+    /// Chooses the ceiling and the mode of the new round. `latency` is the mean of the last round.
+    fn decide(&mut self, latency: Duration, now: Instant) -> Decision {
         let bytes_at = |rate: f64| (rate * latency.as_secs_f64()) as u64;
         let highest_demand = self.own_writers.values().map(Demand::rate).fold(0.0, f64::max);
         let is_flooded = bytes_at(highest_demand) > MIN_WINDOW_BYTES;
@@ -283,6 +289,12 @@ impl Pacer {
 impl Round {
     fn new(began_at: Instant, mode: Mode) -> Round {
         Round { began_at, mode, work: BTreeMap::new(), latency: Duration::ZERO, writes: 0 }
+    }
+
+    /// The average number of bytes that the busiest identity has had in flight.
+    fn highest_in_flight_bytes(&self, now: Instant) -> u64 {
+        let seconds = (now - self.began_at).as_secs_f64();
+        self.work.values().map(|work| (work.in_flight / seconds) as u64).max().unwrap_or(0)
     }
 }
 
