@@ -201,7 +201,9 @@ impl Pacer {
         // Writes that were proposed after `write` have not been recorded yet. The rates are therefore
         // measured up to its proposal. Measured up to now, they would dip whenever a sync is slow.
         let measured_from = std::mem::replace(&mut self.measured_until, write.proposed_at);
-        let measured_seconds = (write.proposed_at - measured_from).max(ROUND).as_secs_f64();
+        // A long pause must not outweigh the rounds that follow it.
+        let measured = (write.proposed_at - measured_from).clamp(ROUND, DEMAND_PERIOD);
+        let measured_seconds = measured.as_secs_f64();
         let kept = (1.0 - measured_seconds / DEMAND_PERIOD.as_secs_f64()).max(0.0);
         for demand in self.own_writers.values_mut() {
             demand.bytes *= kept;
@@ -427,6 +429,21 @@ mod tests {
     fn identities_that_are_about_equally_busy_keep_their_rates() {
         let outcome = Cluster::new(2).run(20, &[("one", 600), ("two", 400), ("three", 500)]);
         assert!(outcome.rate > 0.99, "{outcome:?}");
+    }
+
+    #[test]
+    fn demands_are_measured_correctly_after_an_idle_hour() {
+        let after_an_hour = |users: &[(&str, u32)]| {
+            let mut cluster = Cluster::new(2);
+            cluster.now += Duration::from_secs(3600);
+            cluster.run(1, users);
+            cluster.run(2, users)
+        };
+
+        let flooded = after_an_hour(&[("flood", 2000), ("light", 1)]);
+        assert!(flooded.latency < 2.1, "{flooded:?}");
+        let equal = after_an_hour(&[("one", 500), ("two", 500), ("three", 500)]);
+        assert!(equal.rate > 0.99, "{equal:?}");
     }
 
     #[test]
