@@ -120,7 +120,7 @@ async fn a_private_ca_needs_its_variable_and_a_profile_is_refused() {
     assert_fails(archive.run("backup list ARCHIVE"), "Name that CA's file in AWS_CA_BUNDLE");
 
     archive.variables.push(("AWS_CA_BUNDLE", file("bucket.key").display().to_string()));
-    assert_fails(archive.run("backup list ARCHIVE"), "has no PEM certificate");
+    assert_fails(archive.run("backup list ARCHIVE"), "has no certificate in PEM");
     archive.variables.push(("AWS_CA_BUNDLE", file("ca.pem").display().to_string()));
     let _recorder = archive.record(&source, "");
     archive.wait_for(put(&source, "key", "value").await);
