@@ -15,6 +15,7 @@ use balsa_proto::etcdserverpb::{
     AlarmRequest, Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
 use balsa_testkit::process::{CALL_TIMEOUT, Cluster, STEP_TIMEOUT, peak_memory};
+use balsa_testkit::wait::until;
 use bytes::Bytes;
 use tonic::Code;
 
@@ -80,20 +81,28 @@ async fn expensive_small_requests_use_limited_memory() {
         (small_key(0), small_key(SMALL_KEYS), None),
         (small_key(0), small_key(ALLOWED_SMALL_KEYS), Some(ALLOWED_SMALL_KEYS)),
     ];
-    let mut revision = 0;
     for (from, to, count) in deletions {
         let start = Instant::now();
         let range = DeleteRangeRequest { key: from, range_end: to, prev_kv: false };
         let response = connection.delete_range(range, STEP_TIMEOUT).await;
         println!("{count:?} deleted: {:?}, {:?}", start.elapsed(), peaks(&cluster));
         match response {
-            Ok(done) => {
-                assert_eq!(Some(done.deleted as usize), count);
-                revision = done.header.expect("response header").revision;
+            Ok(done) => assert_eq!(Some(done.deleted as usize), count),
+            // A call may time out while its entry is being applied, since the members share cores.
+            Err(error) if error.message() == "etcdserver: request timed out" => {
+                assert_eq!(count, Some(ALLOWED_SMALL_KEYS), "{error}");
             }
             Err(rejection) => assert_eq!((Some(rejection.code()), None), (REJECTED, count)),
         }
     }
+    let range_end = small_key(SMALL_KEYS);
+    let rest = RangeRequest { key: key(0), range_end, count_only: true, ..Default::default() };
+    let rest = until("a count of the remaining keys", async || {
+        connection.range(rest.clone(), STEP_TIMEOUT).await.ok()
+    })
+    .await;
+    assert_eq!(rest.count as usize, SMALL_KEYS - ALLOWED_SMALL_KEYS);
+    let revision = rest.header.expect("response header").revision;
     assert_bounded(&cluster);
 
     cluster.kill().expect("kill all nodes");
