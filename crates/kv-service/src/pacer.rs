@@ -204,7 +204,7 @@ impl Pacer {
         // A long pause must not outweigh the rounds that follow it.
         let measured = (write.proposed_at - measured_from).clamp(ROUND, DEMAND_PERIOD);
         let measured_seconds = measured.as_secs_f64();
-        let kept = (1.0 - measured_seconds / DEMAND_PERIOD.as_secs_f64()).max(0.0);
+        let kept = 1.0 - measured_seconds / DEMAND_PERIOD.as_secs_f64();
         for demand in self.own_writers.values_mut() {
             demand.bytes *= kept;
             demand.seconds = demand.seconds * kept + measured_seconds;
