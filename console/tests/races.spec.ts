@@ -194,6 +194,30 @@ test("a page that the server ends early is continued, and a failed search is rep
   await expect(ui.card("3 matches")).toBeVisible();
 });
 
+test("a search waits for no frame or timer, neither to go on nor to stop", async ({
+  ui,
+  page,
+  start,
+}) => {
+  const cluster = await start({ members: 1 });
+  await page.clock.install();
+  await ui.open(`${cluster.url()}/console/#/search`);
+  await page.clock.pauseAt(Date.now() + 60_000);
+
+  // The fifth step never responds.
+  let steps = 0;
+  const json = { examined: "1", remaining: "1", next: btoa("key") };
+  await page.route("**/monitor/search", (route) => ++steps < 5 && route.fulfill({ json }));
+  await ui.go("/search?q=text");
+  await expect.poll(() => steps).toBe(5);
+
+  const aborted = page.waitForEvent("requestfailed", (request) => request.url().endsWith("search"));
+  await ui.click("Stop");
+  await aborted;
+  await expect(ui.main).toContainText("4 of 5 keys");
+  await expect(ui.main.getByRole("button", { name: "Continue" })).toBeVisible();
+});
+
 test("an undelete brings back the last values, and a new key is not somebody else's", async ({
   ui,
   start,

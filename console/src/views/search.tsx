@@ -2,7 +2,7 @@
 // continues until it has enough matches, reaches the end, or is stopped.
 
 import { Search, SearchX } from "lucide-preact";
-import { useEffect, useState } from "preact/hooks";
+import { useLayoutEffect, useState } from "preact/hooks";
 import {
   type Bytes,
   EMPTY,
@@ -148,7 +148,9 @@ function Results({ query }: { query: Query }) {
   });
   const [wanted, setWanted] = useState(PAGE_SIZE);
   const { matches, next, examined, remaining, isRunning, error } = state;
-  useEffect(() => {
+  // An ordinary effect would wait for a frame before each step, and would abort a step only a frame
+  // after Stop.
+  useLayoutEffect(() => {
     if (!isRunning) return;
     const controller = new AbortController();
     const { signal } = controller;
