@@ -240,7 +240,7 @@ pub enum JoinStatus {
     ReadReplica,
     /// The responder is not the leader.
     NotLeader,
-    /// Another change is in progress, or the leader cannot commit.
+    /// Another change is in progress, the leader cannot commit, or it has barred the name.
     Busy,
     /// The node cannot be added until other learners have caught up.
     OtherLearners,
@@ -292,7 +292,10 @@ impl fmt::Display for JoinStatus {
                  member first"
             }
             JoinStatus::NotLeader => "no leader responds; the other members may have no quorum",
-            JoinStatus::Busy => "the leader is busy with another change, or has no quorum",
+            JoinStatus::Busy => {
+                "the leader is busy with another change, has no quorum, or keeps this node out for \
+                 ten minutes after a scale-down"
+            }
             JoinStatus::OtherLearners => "another learner must catch up first",
             JoinStatus::RecentlyInUse => {
                 "a member with this node's name, address or data directory was running recently"
