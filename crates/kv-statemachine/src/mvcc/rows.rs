@@ -150,6 +150,11 @@ impl Version {
         value: Value::Inline(Bytes::new()),
     };
 
+    /// The same version, with an inline value borrowed.
+    pub(crate) fn borrowed(&self) -> Version<&[u8]> {
+        self.map(|value| value)
+    }
+
     /// Reads the value.
     pub(crate) fn value(&self, view: &dyn StateView) -> Result<Bytes, StorageError> {
         if let Value::Inline(value) = &self.value {

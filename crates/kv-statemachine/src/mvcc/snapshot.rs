@@ -1,5 +1,7 @@
 //! Reads keys and counts at any uncompacted revision.
 
+use std::ops::ControlFlow::{self, Break, Continue};
+
 use balsa_raft_storage::{Order, StateView, StorageError};
 use bytes::Bytes;
 
@@ -36,15 +38,6 @@ pub(crate) struct Snapshot<'a> {
 
 /// Keys with their versions.
 pub(crate) type Keys<'a> = Box<dyn Iterator<Item = Result<(Bytes, Version), StorageError>> + 'a>;
-
-/// An iterator over all keys that a scan examines, in ascending order, including the keys that are
-/// not part of its result.
-///
-/// Those skipped keys have no version. A key may appear several times, but at most once with a
-/// version.
-pub(crate) type ExaminedKeys<'a> = Box<dyn Iterator<Item = Result<ExaminedKey, StorageError>> + 'a>;
-
-type ExaminedKey = (Bytes, Option<Version>);
 
 impl<'a> Snapshot<'a> {
     /// Resolves a request's revision; 0 or less means the latest.
@@ -117,27 +110,44 @@ impl<'a> Snapshot<'a> {
         Ok(Box::new(PastScan::new(self.view, &range.key, range.end(), after).versions(wanted)))
     }
 
-    /// Like [`Snapshot::keys`], but also returns the keys that the scan skips.
+    /// Visits the keys of a range at a revision, in ascending order, until `visit` breaks. Current
+    /// keys and values are not copied.
     ///
-    /// At a past revision, a scan may skip any number of keys between two results. Returning them
-    /// lets the caller stop once it has read too much.
-    pub(crate) fn examined_keys(&self, range: &KeyRange, revision: i64) -> ExaminedKeys<'a> {
-        if !self.is_latest(revision) && !range.is_single() && !range.is_empty() {
-            let after = self.last_change(revision);
-            let view = self.view;
-            return Box::new(PastScan::new(view, &range.key, range.end(), after).map(
-                move |found| {
-                    let (key, past) = found?;
-                    Ok((key, past.version(view, after)?))
-                },
-            ));
+    /// At a past revision, a scan may skip any number of keys between two results. Those are visited
+    /// too, without a version, so that the caller can stop once it has read too much. A key may
+    /// appear several times, but at most once with a version.
+    pub(crate) fn examine<E: From<StorageError>>(
+        &self,
+        range: &KeyRange,
+        revision: i64,
+        mut visit: impl FnMut(&[u8], Option<Version<&[u8]>>) -> Result<ControlFlow<()>, E>,
+    ) -> Result<ControlFlow<()>, E> {
+        if range.is_empty() {
+            return Ok(Continue(()));
         }
-        match self.keys(range, revision) {
-            Ok(keys) => {
-                Box::new(keys.map(|found| found.map(|(key, version)| (key, Some(version)))))
+        if range.is_single() {
+            let Some(version) = self.get(&range.key, revision)? else { return Ok(Continue(())) };
+            return visit(&range.key, Some(version.borrowed()));
+        }
+
+        if self.is_latest(revision) {
+            let mut rows = self.view.cursor(LATEST, &range.key, range.end());
+            while let Some((key, row)) = rows.next()? {
+                if visit(key, Some(Version::parse(row)?))?.is_break() {
+                    return Ok(Break(()));
+                }
             }
-            Err(error) => Box::new(std::iter::once(Err(error))),
+        } else {
+            let after = self.last_change(revision);
+            for found in PastScan::new(self.view, &range.key, range.end(), after) {
+                let (key, past) = found?;
+                let version = past.version(self.view, after)?;
+                if visit(&key, version.as_ref().map(Version::borrowed))?.is_break() {
+                    return Ok(Break(()));
+                }
+            }
         }
+        Ok(Continue(()))
     }
 
     /// The keys of a range at the latest revision, in descending order.

@@ -18,14 +18,16 @@
 //! Levels and searches cover only the keys in a [`Scope`], so that users see the part of the tree
 //! that they may read, and no trace of the rest.
 
+use std::ops::ControlFlow::{self, Break, Continue};
+
 use balsa_memory_budget::Meter;
 use balsa_raft_storage::StorageError;
 use bytes::Bytes;
 use memchr::memmem::Finder;
 
 use crate::mvcc::budget::BudgetedView;
-use crate::mvcc::rows::{Version, last_mark};
-use crate::mvcc::snapshot::{ExaminedKeys, Snapshot};
+use crate::mvcc::rows::{Value, Version, last_mark};
+use crate::mvcc::snapshot::Snapshot;
 use crate::read::view::KvView;
 use crate::types::auth::Caller;
 use crate::types::error::{KvError, ReadError};
@@ -169,36 +171,39 @@ impl KvView {
 
         let counted = BudgetedView::unlimited(snapshot.view);
         let snapshot = Snapshot { view: &counted, ..snapshot };
-        let mut keys = scope.starting_at(cursor.start.clone()).keys(snapshot, revision);
 
         let mut previous = None;
         let mut bytes = 0;
 
-        while let Some((key, version)) = keys.next().transpose()? {
-            if ends_before(&key, previous.replace(key.clone()), counted.spent_bytes()) {
-                level.next = Some(key);
-                break;
-            }
-
-            let Some(version) = version else { continue };
-
-            let separator = memchr::memchr(b'/', &key[scope.prefix.len()..]);
-            let name = key.slice(..separator.map_or(key.len(), |at| scope.prefix.len() + at + 1));
-            if level.children.len() >= cursor.limit || bytes >= PAGE_BYTES {
-                level.next = Some(name);
-                break;
-            }
-            bytes += charge(memory, &name)?;
-
-            let child = match separator {
-                None => Child::Key(VersionInfo::from(&version)),
-                Some(_) => {
-                    let after = KeyRange::prefix(name.clone()).range_end;
-                    keys = scope.starting_at(after).keys(snapshot, revision);
-                    Child::Directory { keys: scope.below(name.clone()).count(snapshot, revision)? }
+        // Each directory ends the scan, and the next scan starts after it.
+        let mut next_scan = Some(cursor.start.clone());
+        while let Some(start) = next_scan.take() {
+            scope.starting_at(start).examine(snapshot, revision, |key, version| {
+                if ends_before(key, &mut previous, counted.spent_bytes()) {
+                    level.next = Some(Bytes::copy_from_slice(key));
+                    return Ok(Break(()));
                 }
-            };
-            level.children.push((Bytes::copy_from_slice(&name), child));
+
+                let Some(version) = version else { return Ok(Continue(())) };
+
+                let separator = memchr::memchr(b'/', &key[scope.prefix.len()..]);
+                let length = separator.map_or(key.len(), |at| scope.prefix.len() + at + 1);
+                let name = Bytes::copy_from_slice(&key[..length]);
+                if level.children.len() >= cursor.limit || bytes >= PAGE_BYTES {
+                    level.next = Some(name);
+                    return Ok(Break(()));
+                }
+                bytes += charge(memory, &name)?;
+
+                if separator.is_none() {
+                    level.children.push((name, Child::Key(VersionInfo::from(&version))));
+                    return Ok(Continue(()));
+                }
+                next_scan = Some(KeyRange::prefix(name.clone()).range_end);
+                let keys = scope.below(name.clone()).count(snapshot, revision)?;
+                level.children.push((name, Child::Directory { keys }));
+                Ok(Break(()))
+            })?;
         }
         Ok(level)
     }
@@ -222,34 +227,42 @@ impl KvView {
         let mut previous = None;
         let mut bytes = 0;
 
-        for found in scope.starting_at(cursor.start.clone()).keys(snapshot, revision) {
-            let (key, version) = found?;
-
+        scope.starting_at(cursor.start.clone()).examine(snapshot, revision, |key, version| {
             let is_full = step.matches.len() >= cursor.limit || bytes >= PAGE_BYTES;
-            if ends_before(&key, previous.replace(key.clone()), counted.spent_bytes())
+            if ends_before(key, &mut previous, counted.spent_bytes())
                 || (is_full && version.is_some())
             {
+                let next = Bytes::copy_from_slice(key);
                 step.remaining =
-                    scope.starting_at(key.clone()).count(snapshot, snapshot.revision)?;
-                step.next = Some(key);
-                break;
+                    scope.starting_at(next.clone()).count(snapshot, snapshot.revision)?;
+                step.next = Some(next);
+                return Ok(Break(()));
             }
 
-            let Some(version) = version else { continue };
-
-            let value = if query.in_values { version.value(snapshot.view)? } else { Bytes::new() };
+            let Some(version) = version else { return Ok(Continue(())) };
             step.examined += 1;
-            let excerpt = matcher.find(&value).map(|at| {
-                let end = value.len().min(at + query.text.len() + CONTEXT_BYTES);
-                Bytes::copy_from_slice(&value[at.saturating_sub(CONTEXT_BYTES)..end])
-            });
 
-            if excerpt.is_some() || matcher.find(&key).is_some() {
-                let excerpt = excerpt.unwrap_or_default();
+            let mut excerpt = None;
+            if query.in_values {
+                let value = match version.value {
+                    Value::Inline(value) => value,
+                    Value::Separate { .. } => {
+                        &version.map(Bytes::copy_from_slice).value(snapshot.view)?
+                    }
+                };
+                excerpt = matcher.find(value).map(|at| {
+                    let end = value.len().min(at + query.text.len() + CONTEXT_BYTES);
+                    Bytes::copy_from_slice(&value[at.saturating_sub(CONTEXT_BYTES)..end])
+                });
+            }
+
+            if excerpt.is_some() || matcher.find(key).is_some() {
+                let (key, excerpt) = (Bytes::copy_from_slice(key), excerpt.unwrap_or_default());
                 bytes += charge(memory, &key)? + charge(memory, &excerpt)?;
                 step.matches.push(Match { key, version: VersionInfo::from(&version), excerpt });
             }
-        }
+            Ok(Continue(()))
+        })?;
         Ok(step)
     }
 
@@ -323,9 +336,19 @@ impl Scope {
         self.ranges.iter().map(intersect).filter(|range| !range.is_empty()).collect()
     }
 
-    fn keys(self, snapshot: Snapshot<'_>, revision: i64) -> ExaminedKeys<'_> {
-        let ranges = self.ranges.into_iter();
-        Box::new(ranges.flat_map(move |range| snapshot.examined_keys(&range, revision)))
+    /// Applies [`Snapshot::examine`] to each range, until `visit` breaks.
+    fn examine(
+        &self,
+        snapshot: Snapshot<'_>,
+        revision: i64,
+        mut visit: impl FnMut(&[u8], Option<Version<&[u8]>>) -> Result<ControlFlow<()>, ReadError>,
+    ) -> Result<(), ReadError> {
+        for range in &self.ranges {
+            if snapshot.examine(range, revision, &mut visit)?.is_break() {
+                break;
+            }
+        }
+        Ok(())
     }
 
     fn count(&self, snapshot: Snapshot<'_>, revision: i64) -> Result<u64, StorageError> {
@@ -333,8 +356,8 @@ impl Scope {
     }
 }
 
-impl From<&Version> for VersionInfo {
-    fn from(version: &Version) -> VersionInfo {
+impl<B: AsRef<[u8]>> From<&Version<B>> for VersionInfo {
+    fn from(version: &Version<B>) -> VersionInfo {
         VersionInfo {
             mod_revision: version.written.main,
             version: version.version,
@@ -345,9 +368,13 @@ impl From<&Version> for VersionInfo {
 }
 
 /// Whether a page has read too much and must end before `key`. A page always finishes the key that
-/// it is examining, so that the next page makes progress and repeats nothing.
-fn ends_before(key: &Bytes, previous: Option<Bytes>, read_bytes: u64) -> bool {
-    read_bytes >= STEP_BYTES && previous.is_some_and(|previous| previous != key)
+/// it is examining, so that the next page makes progress and repeats nothing. `previous` keeps
+/// the key for the next call.
+fn ends_before(key: &[u8], previous: &mut Option<Vec<u8>>, read_bytes: u64) -> bool {
+    let ends =
+        read_bytes >= STEP_BYTES && previous.as_ref().is_some_and(|previous| previous != key);
+    key.clone_into(previous.get_or_insert_default());
+    ends
 }
 
 /// Charges a part of a response to `memory`, and returns the number of bytes charged.
