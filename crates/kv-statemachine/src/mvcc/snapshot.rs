@@ -12,7 +12,7 @@ use super::rows::{
 use crate::mvcc::counts::{BUCKET_MAX, KeyCounts};
 use crate::mvcc::listed::ListedRanges;
 use crate::mvcc::pages::{PageCounts, PageEnd};
-use crate::types::error::KvError;
+use crate::types::error::{KvError, ReadError};
 use crate::types::request::KeyRange;
 
 /// A readable state: committed, or in the middle of a transaction.
@@ -116,12 +116,12 @@ impl<'a> Snapshot<'a> {
     /// At a past revision, a scan may skip any number of keys between two results. Those are visited
     /// too, without a version, so that the caller can stop once it has read too much. A key may
     /// appear several times, but at most once with a version.
-    pub(crate) fn examine<E: From<StorageError>>(
+    pub(crate) fn examine(
         &self,
         range: &KeyRange,
         revision: i64,
-        mut visit: impl FnMut(&[u8], Option<Version<&[u8]>>) -> Result<ControlFlow<()>, E>,
-    ) -> Result<ControlFlow<()>, E> {
+        mut visit: impl FnMut(&[u8], Option<Version<&[u8]>>) -> Result<ControlFlow<()>, ReadError>,
+    ) -> Result<ControlFlow<()>, ReadError> {
         if range.is_empty() {
             return Ok(Continue(()));
         }
